@@ -110,6 +110,9 @@ class DjangoJournal:
         for row in rows:
             self.execute(sql, row)
 
+    def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        self.execute(sql, parameters)
+
     def notify(self, channel: str, text: str = "") -> None:
         if self.dialect == "postgresql":
             self.execute("SELECT pg_notify(?, ?)", [channel_id(channel), text])

@@ -212,14 +212,15 @@ STREAMS: Migration = (
 
 def _guard(name: str, event: str, when: str, action: str, veto: str) -> Mapping[Dialect, Sequence[str]]:
     """Return a trigger on `palm_tasks` that runs `action`, and then leaves the row alone if `veto` is true."""
+    action = action and f"{action}; "
     trigger = f"CREATE TRIGGER {name} BEFORE {event} ON palm_tasks FOR EACH ROW WHEN ({when})"
     # With SECURITY DEFINER, a role that release 0.3.0 uses needs no rights to the new tables.
     function = (
         f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path "
-        f"FROM CURRENT AS $$ BEGIN {action}; IF {veto} THEN RETURN NULL; END IF; RETURN NEW; END $$"
+        f"FROM CURRENT AS $$ BEGIN {action}IF {veto} THEN RETURN NULL; END IF; RETURN NEW; END $$"
     )
     return {
-        "sqlite": [f"{trigger} BEGIN {action}; SELECT RAISE(IGNORE) WHERE {veto}; END"],
+        "sqlite": [f"{trigger} BEGIN {action}SELECT RAISE(IGNORE) WHERE {veto}; END"],
         "postgresql": [
             "SELECT set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true)",
             function,
@@ -343,8 +344,58 @@ DJANGO_TASKS: Migration = (
         WHERE SUBSTR(server, 1, 6) = 'django'""",
 )
 
+_IS_HELD = "EXISTS (SELECT 1 FROM palm_dispatchers WHERE id = OLD.holder)"
+_IS_OF_0_3 = "COALESCE(NEW.vetted_at, 0) <> NEW.started_at"
+
+CLAIMS: Migration = (
+    "ALTER TABLE palm_dispatchers ADD COLUMN claimable TEXT",
+    "ALTER TABLE palm_dispatchers ADD COLUMN failing TEXT",
+    "ALTER TABLE palm_dispatchers ADD COLUMN exits_at DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN holder TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN claim BIGINT",
+    "ALTER TABLE palm_tasks ADD COLUMN first_server TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN is_split INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_tasks ADD COLUMN replay_from TEXT",
+    "CREATE INDEX palm_tasks_held ON palm_tasks (namespace, holder) WHERE holder IS NOT NULL AND state <> 'running'",
+    "CREATE INDEX palm_tasks_away ON palm_tasks (namespace, first_server, server) WHERE first_server IS NOT NULL",
+    """CREATE INDEX palm_tasks_ready_stages ON palm_tasks (namespace, server, queue, resume_stage, is_split, number)
+        WHERE state = 'ready' AND resume_stage > 0""",
+    """CREATE TABLE palm_task_parents (
+        task BIGINT NOT NULL REFERENCES palm_tasks ON DELETE CASCADE,
+        parent BIGINT NOT NULL,
+        PRIMARY KEY (task, parent)
+    )""",
+    "CREATE INDEX palm_task_children ON palm_task_parents (parent)",
+    # The roles that use the journal keep working without a new GRANT.
+    {
+        "postgresql": [
+            """DO $$ DECLARE right_ RECORD; BEGIN
+                FOR right_ IN SELECT * FROM aclexplode((SELECT relacl FROM pg_class WHERE oid = 'palm_tasks'::regclass))
+                LOOP EXECUTE format('GRANT %s ON palm_task_parents TO %s', right_.privilege_type,
+                    CASE WHEN right_.grantee = 0 THEN 'PUBLIC' ELSE right_.grantee::regrole::text END);
+                END LOOP;
+                EXECUTE format('GRANT ALL ON palm_task_parents TO %s',
+                    (SELECT relowner::regrole FROM pg_class WHERE oid = 'palm_tasks'::regclass));
+            END $$""",
+            # A database that publishes all tables refuses to update one that has no replica identity.
+            "ALTER TABLE palm_schema REPLICA IDENTITY FULL",
+        ]
+    },
+    # Earlier releases set no holder. They must not claim a task whose function is still running, or one that they
+    # would resume at the wrong stage or under the wrong identity.
+    _guard(
+        "palm_guard_stage",
+        "UPDATE OF started_at",
+        "OLD.state = 'ready' AND NEW.state = 'running' "
+        "AND (OLD.holder IS NOT NULL OR (NEW.holder IS NULL AND OLD.resume_stage > 0))",
+        "",
+        f"{_IS_HELD} OR (OLD.resume_stage > 0 AND (OLD.first_server IS NOT NULL OR OLD.is_split = 1 "
+        f"OR OLD.replay_from IS NOT NULL OR {_IS_OF_0_3}))",
+    ),
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -112,6 +112,9 @@ class SqliteConnection:
         except _FAILURES as error:
             raise self._journal_error(error) from error
 
+    def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        self.execute(sql, parameters)
+
     def notify(self, channel: str, text: str = "") -> None:
         self._notifications[channel, text] = None
 

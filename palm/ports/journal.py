@@ -59,6 +59,14 @@ class Transaction(Protocol):
         """
         ...
 
+    def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        """Run one statement, whose rows are not needed, before the next `execute` or the commit.
+
+        PostgreSQL receives the deferred statements and the commit in one request. A process that freezes therefore
+        never holds a lock that they take.
+        """
+        ...
+
     def notify(self, channel: str, text: str = "") -> None:
         """Publish one short line of text on a notification channel. Subscribers in all processes receive the text, but
         only if the transaction commits.

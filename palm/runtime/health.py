@@ -28,6 +28,8 @@ class InstanceHealth:
     def __init__(self, post: Callable[[FunctionsUnavailable], None]) -> None:
         self.listeners: list[Callable[[], None]] = []
         """Callbacks to run whenever the `reason` or `hang` property changes."""
+        self.task_problem = ""
+        """The reason why the instance cannot claim background tasks, or "". It does not affect calls."""
         self._post = post
         self._problems: dict[str, FunctionsUnavailable] = {}
         self._hangs: dict[str, str] = {}
@@ -53,6 +55,7 @@ class InstanceHealth:
             [
                 *(problem.reason for cause, problem in self._problems.items() if cause != CHILD_START_CAUSE),
                 *self._hangs.values(),
+                self.task_problem,
             ]
         )
 
@@ -72,6 +75,12 @@ class InstanceHealth:
                 )
             )
             self._notify()
+
+    def is_available(self, function: str) -> bool:
+        return not any(function in problem.functions for problem in self._problems.values())
+
+    def report_task_problem(self, cause: str) -> None:
+        self.task_problem = cause and _join([f"cannot claim tasks: {cause}"])
 
     def report_hang(self, cause: str, description: str) -> None:
         """Record that a function is hung, or clear that state if `description` is empty."""

@@ -56,7 +56,7 @@ class Shutdown:
         election: Election,
         warn: Callable[[str], None],
     ) -> None:
-        self.is_drained = False
+        self.is_node_drained = False
         """Whether the instance's state machine has reported that it has no messages left."""
         self._host = host
         self._node = node
@@ -68,6 +68,10 @@ class Shutdown:
         self._election = election
         self._warn = warn
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
+
+    @property
+    def is_drained(self) -> bool:
+        return self.is_node_drained and not self._server_node.tasks
 
     async def drain(self, record: InstanceRecord | None, timeout_s: float, extend: Callable[[], bool]) -> bool:
         """Announce the shutdown in the registry record `record`, and wait for the instance's messages to finish.

@@ -151,7 +151,7 @@ class Cluster:
         renew: int = RENEW_INTERVAL_NS,
         registry: RegistryShape = RegistryShape(),
         can_be_secure: bool = False,
-        start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None,
+        start_dispatcher: Callable[[ServerInstance, ProcessContext], None] | None = None,
         trace: Callable[[str], None] | None = None,
         wrap: Callable[[str, Function], Function] | None = None,
     ) -> None:
@@ -321,7 +321,7 @@ class Cluster:
         self.on_context(context)
         self._record(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
-        host.spawn(self._start_serving(instance, host, serving, functions), "start")
+        host.spawn(self._start_serving(instance, host, serving), "start")
 
     def _start_child(self, instance: SimInstance, host: Host, config: ChildConfig, parent: Parent) -> SimChild:
         """Start a simulated child process for the server instance. The child process instantiates the user's server
@@ -341,15 +341,13 @@ class Cluster:
             wrap = partial(self.wrap, instance.name)
             begins = parent.on_started if config.reports_starts else None
             child_server = ChildServer(
-                server, config, child.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap
+                server, config, host.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap
             )
             return server, child_server
 
         return SimChild(child, host, make, parent)
 
-    async def _start_serving(
-        self, instance: SimInstance, host: Host, serving: ServerInstance, functions: Mapping[str, Function]
-    ) -> None:
+    async def _start_serving(self, instance: SimInstance, host: Host, serving: ServerInstance) -> None:
         try:
             await serving.start()
         except (NameTaken, StartFailed) as error:
@@ -362,11 +360,11 @@ class Cluster:
             kernel.call_at(kernel.now + RESTART_DELAY_NS, lambda: None if instance.is_up else self.start(instance))
         else:
             if self.start_dispatcher is not None:
-                self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance, functions)))
+                self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance)))
 
-    def _dispatch(self, instance: SimInstance, functions: Mapping[str, Function]) -> None:
+    def _dispatch(self, instance: SimInstance) -> None:
         if self.start_dispatcher and instance.serving and instance.context and not instance.is_draining:
-            self.start_dispatcher(instance.serving, functions, instance.context)
+            self.start_dispatcher(instance.serving, instance.context)
 
     def crash(self, instance: SimInstance) -> None:
         """Kill the instance's process, unless the instance is already down."""

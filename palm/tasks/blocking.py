@@ -1,24 +1,47 @@
 """The SQL behind `after=`, `key=` and `expires=`: it unblocks tasks in turn, and fails those that cannot run.
 
 A task with `after=` or `key=` is inserted with `is_blocked = 1`, as a delayed task without a due time. A task that
-others wait for has `is_watched = 1` until `advance` has seen its outcome. Both flags are stored, so it does not matter
-which process or release ends a task, or whether that process crashes next. A caller that changes tasks must hold
-`TaskTransaction.lock_namespace`.
+others wait for has `is_watched = 1` until `advance` has seen its outcome, and a task that `advance` has to look at
+again has `needs_check = 1`. These flags are stored, so it does not matter which process or release ends a task, or
+whether that process crashes next.
 """
 
 from __future__ import annotations
 
-from typing import Collection
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Callable, Collection
 
-from palm.errors import DeadlineExpired, DependencyFailed, PalmError
+from palm.core.route import Route
+from palm.errors import DeadlineExpired, DependencyFailed
 from palm.tasks.notices import CHECK
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
+from palm.tasks.records import FAILED_STAGE, NOWHERE, parse_queue
+from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
 """The condition of the index `palm_tasks_by_deadline`. A task whose process crashed counts as started."""
 
-_DEPENDENCIES = "palm_task_dependencies"
-_FAILED_WITH_PARENT = f"""state = 'failed' AND error LIKE '{{{{"error": "{DependencyFailed.__name__}"%'"""
+CAN_BE_REPLAYED = f"state IN ('failed', 'cancelled') AND COALESCE(replay_from, '') <> '{NOWHERE}'"
+
+_EDGES = "palm_task_dependencies"
+_LOCKED = "SELECT number FROM palm_tasks WHERE needs_check = 2 AND number {numbers}"
+"""The tasks that `advance` has locked. No other transaction ever sees the value 2."""
+
+_SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
+_AFFECTED = (
+    "SELECT number FROM palm_tasks WHERE number {numbers} "
+    "UNION ALL SELECT task FROM palm_task_parents WHERE parent {numbers}"
+)
+"""Some tasks, and those that have them in their `after=`."""
+
+_NEXT_IN_TURN = (
+    f"SELECT CASE WHEN key IS NULL THEN number WHEN NOT EXISTS (SELECT 1 {_SAME_KEY} AND key_holder IS NOT NULL) "
+    f"THEN (SELECT number {_SAME_KEY} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) END "
+    f"FROM palm_tasks AS task WHERE number IN ({_AFFECTED})"
+)
+"""The affected tasks. One with a key stands for the task that has the key now, or else the oldest task with that key,
+unless a function is still running for the key.
+"""
 
 
 def unchecked(tx: TaskTransaction, first: int) -> list[int]:
@@ -30,142 +53,172 @@ def unchecked(tx: TaskTransaction, first: int) -> list[int]:
     return first_column(tx.execute(sql, [tx.namespace, first]))
 
 
+def settle(transaction: Callable[[], AbstractContextManager[TaskTransaction]], numbers: Collection[int]) -> set[int]:
+    """Act on the state of these tasks, which have been added, replayed or finished. Returns those to settle next."""
+    if not numbers:
+        return set()
+    with transaction() as tx:
+        advance(tx, numbers)
+    with transaction() as tx:
+        return _follow_up(tx, numbers)
+
+
 def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
-    """Act on the current state of these tasks, which have just been added, replayed or finished."""
-    candidates: set[int] = set()
-    while numbers:
-        candidates.update(numbers)
-        _link(tx, numbers)
-        # A finished task gives up its key, and is blocked again so that a replay has to wait for its turn.
-        rows = tx.for_tasks(
-            "UPDATE palm_tasks SET needs_check = 0, after_ids = NULL, "
-            "is_blocked = CASE WHEN finished_at IS NOT NULL AND key IS NOT NULL THEN 1 ELSE is_blocked END, "
-            "is_watched = CASE WHEN key_holder IS NOT NULL THEN 1 WHEN finished_at IS NOT NULL THEN 0 "
-            "WHEN key IS NOT NULL THEN 1 ELSE is_watched END "
-            "WHERE number {numbers} RETURNING number, state, finished_at",
-            numbers,
-        )
-        done = [number for number, state, _ in rows if state == "done"]
-        failed = [number for number, state, at in rows if at is not None and state != "done"]
-        waiting = [number for number, _, at in rows if at is None]
-        sql = f"DELETE FROM {_DEPENDENCIES} WHERE parent {{numbers}} RETURNING task"
-        candidates.update(first_column(tx.for_tasks(sql, done)))
-        finished_parents = _watch_parents(tx, waiting)
-        errors = _dependency_errors(tx, "parent", failed) | _dependency_errors(tx, "task", waiting)
-        tx.fail(errors)
-        numbers = {*errors, *finished_parents}
-    _unblock(tx, candidates)
+    """Record the dependencies of these tasks, and unblock the tasks that need not wait any longer.
 
-
-def _watch_parents(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
-    """Mark the parents of these tasks as watched, and return those that have already finished.
-
-    Waiting for a parent that a dispatcher has locked could deadlock, so its dependents are checked again later instead.
+    The statements are deferred, so this must be the last thing that the transaction does. They skip the tasks that
+    others have locked, whose flags stay set.
     """
-    unwatched = f"is_watched = 0 AND number IN (SELECT parent FROM {_DEPENDENCIES} WHERE task {{numbers}})"
-    wanted = first_column(tx.for_tasks(f"SELECT number FROM palm_tasks WHERE {unwatched}", numbers))
-    locked = first_column(
-        tx.for_tasks(f"SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_locked}", wanted)
+    run = partial(tx.defer_for_tasks, numbers=numbers)
+    parent = "FROM palm_tasks AS parent WHERE parent.number = edge.parent"
+    tx.defer_namespace_lock()
+    run(
+        "UPDATE palm_tasks SET needs_check = 2 "
+        f"WHERE number IN (SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_locked})"
     )
-    rows = tx.for_tasks(
-        "UPDATE palm_tasks SET is_watched = 1 WHERE number {numbers} RETURNING number, finished_at", locked
+    # A missing parent gets the row number 0.
+    run(
+        f"INSERT INTO {_EDGES} (task, parent_id, parent) SELECT task.number, listed.value, COALESCE((SELECT number "
+        "FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value AND (number < task.number OR "
+        f"state = 'done')), 0) FROM {_with_after_ids(tx)} WHERE task.number IN ({_LOCKED})"
     )
-    if len(locked) < len(wanted):
-        sql = "UPDATE palm_tasks SET needs_check = 1 WHERE number {numbers} RETURNING server"
-        for server in sorted({server for (server,) in tx.for_tasks(sql, numbers)}):
-            tx.notify(server, f"{CHECK} {min(numbers)}")
-    return [number for number, finished_at in rows if finished_at is not None]
-
-
-def _link(tx: TaskTransaction, numbers: Collection[int]) -> None:
-    """Store a dependency for each id in `after_ids` whose task is not done. A missing task gets the row number 0."""
-    each = "json_each" if tx.dialect == "sqlite" else "json_array_elements_text"
-    ids = "task.after_ids" if tx.dialect == "sqlite" else "CAST(task.after_ids AS JSON)"
-    tx.for_tasks(
-        f"INSERT INTO {_DEPENDENCIES} (task, parent_id, parent) SELECT * FROM (SELECT task.number, listed.value, "
-        "COALESCE((SELECT CASE WHEN state = 'done' THEN -1 WHEN number < task.number THEN number END FROM palm_tasks "
-        f"WHERE namespace = task.namespace AND id = listed.value), 0) AS parent FROM palm_tasks AS task, {each}({ids}) "
-        "AS listed WHERE task.number {numbers}) AS found WHERE parent >= 0",
+    run(
+        "UPDATE palm_tasks SET is_watched = 1 WHERE number IN (SELECT number FROM palm_tasks WHERE is_watched = 0 AND "
+        f"finished_at IS NULL AND number IN (SELECT parent FROM {_EDGES} WHERE task IN ({_LOCKED})) {tx.skip_locked})"
+    )
+    # Release 0.4.0 takes every row of `palm_task_dependencies` for unmet, so another table keeps all parents.
+    run(
+        f"INSERT INTO palm_task_parents (task, parent) SELECT task, parent FROM {_EDGES} WHERE task IN ({_LOCKED}) "
+        f"UNION SELECT task, parent FROM {_EDGES} WHERE parent IN ({_LOCKED}) ON CONFLICT DO NOTHING"
+    )
+    run(f"DELETE FROM {_EDGES} WHERE parent IN ({_LOCKED} AND state = 'done')")
+    run(f"DELETE FROM {_EDGES} AS edge WHERE task IN ({_LOCKED}) AND (SELECT state {parent}) = 'done'")
+    run(
+        "UPDATE palm_tasks SET needs_check = 1 WHERE needs_check = 0 AND finished_at IS NULL "
+        f"AND number IN (SELECT task FROM {_EDGES} WHERE parent IN ({_LOCKED} AND finished_at IS NOT NULL))"
+    )
+    # A finished task gives up its key, and is blocked again so that a replay has to wait for its turn.
+    run(
+        "UPDATE palm_tasks SET after_ids = NULL, needs_check = CASE WHEN finished_at IS NULL AND EXISTS (SELECT 1 "
+        f"FROM {_EDGES} AS edge WHERE task = palm_tasks.number AND NOT EXISTS (SELECT 1 {parent} AND is_watched = 1 "
+        "AND finished_at IS NULL)) THEN 1 ELSE 0 END, "
+        "is_blocked = CASE WHEN finished_at IS NOT NULL AND key IS NOT NULL THEN 1 ELSE is_blocked END, "
+        "is_watched = CASE WHEN key_holder IS NOT NULL THEN 1 WHEN finished_at IS NOT NULL THEN 0 "
+        "WHEN key IS NOT NULL THEN 1 ELSE is_watched END WHERE needs_check = 2 AND number {numbers}"
+    )
+    tx.defer_for_tasks(
+        "UPDATE palm_tasks SET is_blocked = 0, state = CASE WHEN not_before > ? THEN 'scheduled' ELSE 'ready' END, "
+        "due_at = CASE WHEN not_before > ? THEN not_before ELSE ? END WHERE is_blocked = 1 AND finished_at IS NULL "
+        f"AND after_ids IS NULL AND (SELECT MIN(parent_id) FROM {_EDGES} WHERE task = palm_tasks.number) IS NULL "
+        f"AND number IN ({_NEXT_IN_TURN})",
         numbers,
+        *[tx.now] * 3,
     )
 
 
-def missing_parent(tx: TaskTransaction, numbers: Collection[int]) -> str | None:
-    """Return an id in the `after=` of these tasks that did not exist when they were first checked."""
-    rows = tx.for_tasks(f"SELECT parent_id FROM {_DEPENDENCIES} WHERE parent = 0 AND task {{numbers}} LIMIT 1", numbers)
+def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
+    """Announce the tasks that `advance` has unblocked, and fail those that have a failed or missing parent. Returns the
+    affected tasks that still need a check.
+    """
+    tx.notify_waiting(tx.for_tasks(f"SELECT {WAITING} FROM palm_tasks WHERE number IN ({_NEXT_IN_TURN})", numbers))
+    left = dict[int, str](
+        tx.for_tasks(
+            f"SELECT number, server FROM palm_tasks WHERE needs_check = 1 AND number IN ({_AFFECTED})", numbers
+        )
+    )
+    for server in sorted(set(left.values())):
+        tx.notify(server, f"{CHECK} {min(left)}")
+    rows = tx.for_tasks(
+        "SELECT edge.parent, parent_id, task.number, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
+        f"FROM {_EDGES} AS edge JOIN palm_tasks AS task ON task.number = edge.task "
+        "LEFT JOIN palm_tasks AS parent ON parent.number = edge.parent WHERE task.finished_at IS NULL AND "
+        "COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.task {numbers}",
+        left,
+    )
+    oldest_parents = {row[2]: row for row in sorted(rows, reverse=True)}
+    for parent, parent_id, number, id, state in sorted(oldest_parents.values(), key=lambda row: row[2]):
+        cause = {"failed": "failed", "cancelled": "was cancelled"}.get(state, "does not exist")
+        error = DependencyFailed(f"task {id!r} did not run, because task {parent_id!r} {cause}")
+        error.task_id = parent_id
+        # Locking the parent makes a concurrent replay wait, so that it finds this task failed and revives it.
+        tx.raw.defer(
+            f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL AND (? = 1 OR EXISTS (SELECT 1 "
+            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_locked}))",
+            [*tx.failure_values(error), number, int(state is None), parent],
+        )
+    if rows:
+        tx.notify_finished(oldest_parents)
+    return set(left)
+
+
+def missing_parent(tx: TaskTransaction, number: int) -> str | None:
+    """Return an id in the `after=` of a new task that no earlier task has."""
+    rows = tx.execute(
+        f"SELECT listed.value FROM {_with_after_ids(tx)} WHERE task.number = ? AND (SELECT number FROM "
+        "palm_tasks WHERE namespace = task.namespace AND id = listed.value AND number < task.number) IS NULL LIMIT 1",
+        [number],
+    )
     return rows[0][0] if rows else None
 
 
-def _dependency_errors(tx: TaskTransaction, column: str, numbers: Collection[int]) -> dict[int, PalmError]:
-    """Return an error for each unfinished task with a failed or missing parent, among the dependencies whose `column`
-    is in `numbers`.
+def _with_after_ids(tx: TaskTransaction) -> str:
+    each = "json_each(task.after_ids)" if tx.dialect == "sqlite" else "json_array_elements_text(task.after_ids::JSON)"
+    return f"palm_tasks AS task, {each} AS listed"
+
+
+def replay(tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None) -> list[int]:
+    """Queue these failed tasks again, along with the tasks that failed because of them and have one of `routes`.
+    Returns the tasks to settle.
     """
-    errors: dict[int, PalmError] = {}
-    rows = tx.for_tasks(
-        "SELECT edge.parent, parent_id, task.number, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
-        f"FROM {_DEPENDENCIES} AS edge JOIN palm_tasks AS task ON task.number = edge.task "
-        "LEFT JOIN palm_tasks AS parent ON parent.number = edge.parent WHERE task.finished_at IS NULL AND "
-        f"COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.{column} {{numbers}}",
-        numbers,
-    )
-    for _, parent_id, number, id, state in sorted(rows, reverse=True):  # the oldest parent is named
-        cause = {"failed": "failed", "cancelled": "was cancelled"}.get(state, "does not exist")
-        error = errors[number] = DependencyFailed(f"task {id!r} did not run, because task {parent_id!r} {cause}")
-        error.task_id = parent_id
-    return errors
-
-
-def _unblock(tx: TaskTransaction, candidates: Collection[int]) -> None:
-    """Unblock those candidates that have no dependencies left. A candidate with a key stands for the task that has the
-    key now, or else the oldest task with that key, unless a function is still running for the key.
-    """
-    same_key = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
-    rows = tx.for_tasks(
-        f"SELECT CASE WHEN key IS NULL THEN number WHEN NOT EXISTS (SELECT 1 {same_key} AND key_holder IS NOT NULL) "
-        f"THEN (SELECT number {same_key} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) END "
-        "FROM palm_tasks AS task WHERE number {numbers}",
-        candidates,
-    )
-    tx.update_waiting(
-        "is_blocked = 0, state = CASE WHEN not_before > ? THEN 'scheduled' ELSE 'ready' END, "
-        "due_at = CASE WHEN not_before > ? THEN not_before ELSE ? END",
-        {number for (number,) in rows if number is not None},
-        *[tx.now] * 3,
-        where="is_blocked = 1 AND finished_at IS NULL AND after_ids IS NULL "
-        f"AND (SELECT MIN(parent_id) FROM {_DEPENDENCIES} WHERE task = palm_tasks.number) IS NULL",
-    )
-
-
-def replay(tx: TaskTransaction, numbers: Collection[int]) -> None:
-    """Queue these failed tasks again, along with the tasks that failed because of them."""
     tx.for_tasks("UPDATE palm_tasks SET start_by = NULL, not_before = NULL WHERE number {numbers}", numbers)
-    is_free = "key IS NULL AND is_blocked = 0"
+    is_free, resumes = "key IS NULL AND is_blocked = 0", f"replay_from = '{FAILED_STAGE}'"
     replayed: list[int] = []
     while numbers:
         replayed += tx.update_waiting(
             f"state = CASE WHEN {is_free} THEN 'ready' ELSE 'scheduled' END, "
             f"due_at = CASE WHEN {is_free} THEN CAST(? AS DOUBLE PRECISION) END, "
-            f"is_blocked = CASE WHEN {is_free} THEN 0 ELSE 1 END, crashes = 0, error = NULL, finished_at = NULL, "
-            "failed_tries = 0, resume_stage = 0, resume_payload = NULL",
+            f"is_blocked = CASE WHEN {is_free} THEN 0 ELSE 1 END, needs_check = CASE WHEN {is_free} THEN 0 ELSE 1 END, "
+            f"crashes = 0, error = NULL, finished_at = NULL, failed_tries = 0, {GO_HOME}, "
+            f"resume_stage = CASE WHEN {resumes} THEN resume_stage ELSE 0 END, "
+            f"resume_payload = CASE WHEN {resumes} THEN resume_payload END",
             numbers,
             tx.now,
-            where="state IN ('failed', 'cancelled')",
+            where=CAN_BE_REPLAYED,
         )
-        sql = (
-            f"SELECT number FROM palm_tasks WHERE {_FAILED_WITH_PARENT} AND due_at > ? "
-            f"AND number IN (SELECT task FROM {_DEPENDENCIES} WHERE parent {{numbers}})"
-        )
-        numbers = first_column(tx.for_tasks(sql, numbers, tx.now))
-    sql = "SELECT number FROM palm_tasks WHERE is_blocked = 1 AND number {numbers}"
-    advance(tx, first_column(tx.for_tasks(sql, replayed)))
+        dependents = failed_dependents(tx, numbers)
+        numbers = [number for number, route in dependents.items() if routes is None or route in routes]
+    finish_with_late_results(tx, replayed)
+    return first_column(
+        tx.for_tasks("SELECT number FROM palm_tasks WHERE needs_check = 1 AND number {numbers}", replayed)
+    )
 
 
-def expire(tx: TaskTransaction, numbers: Collection[int]) -> None:
-    """Fail those of the tasks that have not started in time."""
-    sql = f"SELECT number, id FROM palm_tasks WHERE {CAN_EXPIRE} AND start_by <= ? AND number {{numbers}}"
-    errors = {number: expired_error(id) for number, id in tx.for_tasks(f"{sql} {tx.skip_locked}", numbers, tx.now)}
-    tx.fail(errors)
-    advance(tx, errors)
+def finish_with_late_results(tx: TaskTransaction, numbers: Collection[int]) -> None:
+    """Mark those replayed tasks as done whose last stage is at-most-once, and finished after they were cancelled."""
+    sql = (
+        "UPDATE palm_tasks SET state = 'done', finished_at = ?, due_at = ? + keep_s, needs_check = 1 "
+        "WHERE result_count IS NOT NULL AND finished_at IS NULL AND number {numbers} RETURNING number"
+    )
+    if done := first_column(tx.for_tasks(sql, numbers, tx.now, tx.now)):
+        tx.notify_finished(done)
+
+
+def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int, Route]:
+    """Return the route of each task that has failed because of a parent, and has one of these tasks as a parent."""
+    sql = (
+        "SELECT number, queue FROM palm_tasks WHERE state = 'failed' AND error LIKE ? AND due_at > ? "
+        f"AND number IN (SELECT task FROM {_EDGES} WHERE parent {{numbers}})"
+    )
+    rows = tx.for_tasks(sql, numbers, f'{{"error": "{DependencyFailed.__name__}"%', tx.now)
+    return {number: parse_queue(queue).route for number, queue in rows}
+
+
+def expire(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
+    """Fail those of the tasks that have not started in time. Returns the tasks to settle."""
+    sql = f"SELECT number, id, is_watched FROM palm_tasks WHERE {CAN_EXPIRE} AND start_by <= ? AND number {{numbers}}"
+    rows = tx.for_tasks(f"{sql} {tx.skip_locked}", numbers, tx.now)
+    tx.fail({number: expired_error(id) for number, id, _ in rows})
+    return [number for number, _, is_watched in rows if is_watched]
 
 
 def expired_error(id: str) -> DeadlineExpired:

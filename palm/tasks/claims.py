@@ -1,365 +1,400 @@
 """The SQL with which a dispatcher claims tasks, records their outcomes, and takes over those of a dead dispatcher.
 
-Claiming a task increments its `attempts` column, and an outcome is recorded only if that number is still the same. A
-dispatcher that was wrongly presumed dead therefore cannot overwrite the outcome of a later attempt. The column `due_at`
-is the time at which a delayed task becomes ready, or at which a finished task is deleted.
+A claim writes the dispatcher's id to the column `holder`, and a serial number to `claim`. An outcome is recorded only
+if both are unchanged, so neither a dispatcher that was wrongly presumed dead nor a journal that has lost its last
+commits can attach it to another run. `holder` stays set for as long as the function runs, whatever the task's state.
 """
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
-from typing import Collection, Mapping, NamedTuple, Sequence
+from typing import Callable, Iterable, Sequence
 
-from palm.core.message import StoredRetry
-from palm.errors import DeadLettered, FateUnknown, PalmError
-from palm.tasks.blocking import CAN_EXPIRE
-from palm.tasks.notices import CHECK, DUE
-from palm.tasks.records import encode_error, encode_try
-from palm.tasks.schedules import correct_schedules, enqueue_due_schedules, next_schedule_at
-from palm.tasks.states import FINAL_STATES
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, final_state, first_column
+import msgspec
+
+from palm.errors import DeadLettered, FateUnknown
+from palm.ports.journal import Row
+from palm.tasks import blocking
+from palm.tasks.notices import CHECK
+from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
+from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
+from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
 
 SUSPECT_CRASHES = 2
-"""A task becomes a *suspect* after this many dispatchers have died while running it. Suspects run one at a time.
+"""A task becomes a *suspect* after this many processes have died while running it. Suspects run one at a time.
 Otherwise a task that crashes its process would also interrupt the other tasks in that process, and use up their limited
 attempts. The same threshold is hard-coded in the SQL definition of the index `palm_tasks_suspects`.
 """
 
 MAX_CRASHES = 5
 
-MAX_DELETED_TASKS = 500
-"""The maximum number of tasks that one transaction deletes."""
-
 MAX_JOINED_RESULTS_BYTES = 1 << 20
 
-_SERVER_FILTER = "namespace = ? AND server = ?"
-_IS_SAME_ATTEMPT = "number = ? AND attempts = ? AND state = 'running'"
-# The queries use a range because `queue = ?` can make PostgreSQL scan the primary key, which includes finished tasks.
-_READY = (
-    f"FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'ready' AND queue >= ? AND queue <= ? AND number >= ? AND NOT "
-    "EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? AND REPLACE(?, pattern, '') <> ?) "
-    "ORDER BY queue, number LIMIT ?"
+PROCESS_DIED = "the process died or disconnected"
+
+_OF_SERVER = "namespace = ? AND server = ?"
+_IS_HELD = "holder = ? AND number = ? AND claim = ?"
+_IS_RUNNING = "state || '' = 'running' AND dispatcher = holder"
+"""The concatenation keeps the database from searching the index of all running tasks."""
+
+_IS_CURRENT = f"{_IS_RUNNING} AND {_IS_HELD}"
+
+_END_CLAIM = "holder = NULL, key_holder = NULL, claim = NULL"
+_RELEASE = "holder = NULL, key_holder = NULL, claim = CASE WHEN crashes > 0 THEN claim END"
+"""After a crash, `claim` is kept. It shows that the crashed claim was not one of an earlier release."""
+
+_NEXT_STAGE = (
+    "resume_stage = ?, resume_payload = ?, is_split = ?, replay_from = COALESCE(?, replay_from), "
+    "failed_tries = 0, crashes = 0, start_by = NULL"
 )
-
-
-class Claim(NamedTuple):
-    """A task that this dispatcher has marked as running.
-
-    After a failed try, `stage` is the index of the stage that raised, and `payload` is that stage's input.
-    """
-
-    number: int
-    attempts: int
-    crashes: int
-    id: str
-    metadata: bytes
-    form: str
-    payload: bytes
-    enqueued_at: float
-    start_by: float | None
-    key: str | None
-    failed_tries: int
-    stage: int
-    history: str
-
-
-class TaskOutcome(NamedTuple):
-    """The outcome of one attempt at a task: its results, or an error that is final unless `retry` is set."""
-
-    number: int
-    attempts: int
-    result_count: int = 0
-    result_form: str = ""
-    result: bytes = b""
-    error: PalmError | None = None
-    retry: StoredRetry | None = None
+_IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
 
 
 class Claims:
     """The SQL statements that one dispatcher runs on its server's tasks. Each method uses the caller's transaction."""
 
     def __init__(self, namespace: str, server: str, dispatcher: str) -> None:
+        self.serial = 0
+        """The serial number of the claims that are made next."""
         self._server = server
         self._server_key = namespace, server
         self._dispatcher = dispatcher
 
-    # -- tasks --------------------------------------------------------------------------------------------------------
+    # -- ready tasks --------------------------------------------------------------------------------------------------
 
-    def ready_queues(self, tx: TaskTransaction) -> dict[str, int]:
-        """Return the first ready row number of each queue that has one. This costs one index lookup per queue."""
-        found = [("", 0)]
+    def ready_lanes(self, tx: TaskTransaction) -> dict[Lane, int]:
+        """Return the lanes that may have ready tasks, with the lowest row number that such a task can have. This costs
+        one index lookup for each lane.
+        """
+        ready, found, key = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready'", {}, ""
         while rows := tx.execute(
-            f"SELECT queue, number FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'ready' AND queue > ? "
-            "ORDER BY queue, number LIMIT 1",
-            [*self._server_key, found[-1][0]],
+            f"SELECT queue, number {ready} AND queue > ? ORDER BY queue, number LIMIT 1", [*self._server_key, key]
         ):
-            found += rows
-        return dict(found[1:])
-
-    def claim(
-        self, tx: TaskTransaction, queue: str, first: int, count: int, max_bytes: int
-    ) -> tuple[list[Claim], bool]:
-        """Claim up to `count` of the queue's tasks from row number `first` on, stopping once their payloads total
-        `max_bytes`. Also returns whether the queue has more. A paused queue counts as empty.
-        """
-        numbers = []
-        sql = f"SELECT number, LENGTH(COALESCE(resume_payload, payload)) {_READY} {tx.skip_locked if count else ''}"
-        ready = tx.execute(sql, [*self._ready_values(queue, first), count or 1])
-        for number, size in ready[:count]:
-            if max_bytes > 0:
-                numbers.append(number)
-                max_bytes -= size
-        # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
-        rows = tx.for_tasks(
-            "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, dispatcher = ?, started_at = ?, "
-            "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END, "
-            "key_holder = CASE WHEN key IS NOT NULL THEN ? END WHERE number {numbers} RETURNING number, attempts, "
-            "crashes, id, metadata, payload_form, COALESCE(resume_payload, payload), enqueued_at, "
-            "CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, resume_stage, history",
-            numbers,
-            *(self._dispatcher, tx.now, tx.now, self._dispatcher),
-        )
-        if len(rows) < len(numbers):
-            tx.notify(self._server, f"{CHECK} {numbers[0]}")
-        return sorted(map(Claim._make, rows)), len(ready) >= (count or 1) or len(numbers) < len(ready)
-
-    def _ready_values(self, queue: str, first: int) -> list[object]:
-        return [*self._server_key, queue, queue, first, self._server_key[0], queue, queue]
-
-    def finish(self, tx: TaskTransaction, outcomes: Sequence[TaskOutcome]) -> list[int]:
-        """Record outcomes, except those of tasks that were cancelled or taken over. Returns the numbers of the tasks
-        that others wait for, which the caller should pass to `blocking.advance` after the commit.
-        """
-        done = defaultdict[tuple[int, str], list[TaskOutcome]](list)
-        failed, retried = [], []
-        with_error = [outcome.number for outcome in outcomes if outcome.error is not None]
-        sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
-        started_at = dict[int, float](tx.for_tasks(sql, with_error))
-        for outcome in sorted(outcomes, key=lambda outcome: outcome.number):
-            if (error := outcome.error) is None:
-                done[outcome.result_count, outcome.result_form].append(outcome)
-                continue
-            entry = encode_try(
-                tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(outcome.number)
+            [(key, found[Lane(key)])] = rows
+        columns, lane = "queue, resume_stage, is_split", Lane("")
+        while found and (
+            rows := tx.execute(
+                f"SELECT number, {columns} {ready} AND resume_stage > 0 AND ({columns}) > (?, ?, ?) "
+                f"ORDER BY {columns}, number LIMIT 1",
+                [*self._server_key, *lane],
             )
-            if (retry := outcome.retry) is None:
-                failed.append((final_state(error), encode_error(error), tx.now, tx.now, entry, *outcome[:2]))
-            else:
-                retried.append(
-                    (tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload, entry, *outcome[:2])
-                )
-        for (count, form), group in done.items():
-            self._store_results(tx, count, form, group)
-        if failed:
-            tx.raw.executemany(
-                "UPDATE palm_tasks SET state = ?, error = ?, finished_at = ?, due_at = ? + keep_s, failed_tries = 0, "
-                f"resume_stage = 0, resume_payload = NULL, history = history || ? WHERE {_IS_SAME_ATTEMPT}",
-                failed,
-            )
-        if retried:
-            tx.raw.executemany(
-                "UPDATE palm_tasks SET state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, "
-                "resume_payload = COALESCE(?, resume_payload), start_by = NULL, "
-                f"crashes = 0, history = history || ? WHERE {_IS_SAME_ATTEMPT}",
-                retried,
-            )
-            tx.notify(self._server, f"{DUE} {min(row[0] for row in retried)!r}")
-        numbers = [outcome.number for outcome in outcomes]
-        tx.notify_finished(numbers)
-        return first_column(
-            tx.for_tasks("SELECT number FROM palm_tasks WHERE is_watched = 1 AND number {numbers}", numbers)
-        )
+        ):
+            lane = Lane(*rows[0][1:])
+            found[lane] = rows[0][0]
+        return found
 
-    def _store_results(self, tx: TaskTransaction, count: int, form: str, outcomes: Sequence[TaskOutcome]) -> None:
-        sql = (
-            "UPDATE palm_tasks SET state = 'done', finished_at = ?, due_at = ? + keep_s, result_count = ?, "
-            "result_form = ?, resume_payload = NULL, result = "
-        )
-        shared = tx.now, tx.now, count, form
-        sizes = [len(outcome.result) for outcome in outcomes]
-        if tx.dialect == "sqlite" or len(outcomes) == 1 or sum(sizes) > MAX_JOINED_RESULTS_BYTES:
-            rows = [(*shared, outcome.result, *outcome[:2]) for outcome in outcomes]
-            tx.raw.executemany(f"{sql}? WHERE {_IS_SAME_ATTEMPT}", rows)
-            return
-        # One statement for all tasks costs a fraction of one for each. The results travel as one string of bytes.
-        columns = [outcome.number for outcome in outcomes], [outcome.attempts for outcome in outcomes], sizes
-        tx.execute(
-            f"{sql}SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
-            "attempt, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
-            "CAST(? AS INTEGER[]), CAST(? AS INTEGER[])) AS listed (task, attempt, size)) AS ended "
-            "WHERE number = task AND attempts = attempt AND state || '' = 'running'",
+    def select_ready(
+        self,
+        tx: TaskTransaction,
+        columns: str,
+        lane: Lane,
+        first: int,
+        limit: int,
+        where: str = "TRUE",
+        *values: object,
+    ) -> list[Row]:
+        """Lock and return the lane's first ready tasks from row number `first` on. A paused lane counts as empty."""
+        # The query uses a range because `queue = ?` can make PostgreSQL scan the primary key, with all finished tasks.
+        of_lane, order = "queue >= ? AND queue <= ? AND resume_stage = ?", "queue, number"
+        if lane.stage:
+            of_lane += f" AND resume_stage > 0 AND is_split = {lane.is_split}"
+            order = "queue, resume_stage, is_split, number"
+        return tx.execute(
+            f"SELECT {columns} FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
+            f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
+            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ? {tx.skip_locked}",
             [
-                *shared,
-                b"".join(outcome.result for outcome in outcomes),
-                *(f"{{{','.join(map(str, column))}}}" for column in columns),
+                *self._server_key,
+                lane.key,
+                lane.key,
+                lane.stage,
+                first,
+                *values,
+                tx.namespace,
+                lane.key,
+                lane.key,
+                limit,
             ],
         )
 
-    def running(self, tx: TaskTransaction, among: Collection[int] | None = None) -> set[tuple[int, int]]:
-        """Return `(number, attempts)` for each task that the journal lists as running on this dispatcher."""
-        sql = "SELECT number, attempts FROM palm_tasks WHERE dispatcher = ? AND"
-        if among is not None:
-            return set(tx.for_tasks(f"{sql} state || '' = 'running' AND number {{numbers}}", among, self._dispatcher))
-        return set(tx.execute(f"{sql} state = 'running' AND {_SERVER_FILTER}", [self._dispatcher, *self._server_key]))
+    def claim(
+        self, tx: TaskTransaction, lane: Lane, first: int, count: int, max_bytes: int, where: str, *values: object
+    ) -> tuple[list[Claim], bool]:
+        """Claim up to `count` of the lane's tasks that match `where`, stopping once their payloads total `max_bytes`.
+        Also returns whether the lane may have more.
+        """
+        columns = "number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL"
+        ready, is_whole = self.select_ready(tx, columns, lane, first, count, where, *values), {}
+        for number, size, was_claimed_whole in ready:
+            if max_bytes > 0:
+                is_whole[number] = bool(was_claimed_whole)
+                max_bytes -= size
+        # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
+        rows = tx.for_tasks(
+            "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
+            "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
+            "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END "
+            "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
+            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes",
+            is_whole,
+            *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
+        )
+        if len(rows) < len(is_whole):
+            tx.notify(self._server, f"{CHECK} {min(is_whole)}")
+        claims = [Claim._make((row[0], self.serial, lane, *row[1:], is_whole[row[0]])) for row in sorted(rows)]
+        return claims, len(ready) >= count or len(is_whole) < len(ready)
 
-    def requeue(self, tx: TaskTransaction, numbers: Collection[int]) -> None:
-        """Return claimed tasks to their queues. The tasks must not be running on any instance."""
-        tx.update_waiting("state = 'ready'", numbers, self._dispatcher, where="state = 'running' AND dispatcher = ?")
+    def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> bool:
+        """Pass the lane's ready tasks to another server's dispatchers. Returns whether there may be more."""
+        numbers = first_column(self.select_ready(tx, "number", lane, first, MAX_SWEEP_TASKS))
+        tx.update_waiting("server = ?, first_server = ?", numbers, *_placement(lane, server))
+        return len(numbers) == MAX_SWEEP_TASKS
 
-    def interrupt(self, tx: TaskTransaction, numbers: Collection[int], key_delay_s: float) -> None:
-        """Return started tasks to their queues, without counting a crash. A task with a key waits for `key_delay_s`."""
-        tx.update_waiting(
-            "state = CASE WHEN key IS NULL THEN 'ready' ELSE 'scheduled' END, start_by = NULL, "
-            "due_at = CASE WHEN key IS NULL THEN due_at ELSE ? END",
+    # -- outcomes -----------------------------------------------------------------------------------------------------
+
+    def record(self, tx: TaskTransaction, outcomes: Sequence[Outcome], owner_of: Callable[[Lane], str]) -> list[int]:
+        """Record outcomes, and end their claims. Returns the tasks to settle after the commit.
+
+        `owner_of` returns the server whose dispatchers should get the tasks of a lane.
+        """
+        by_type: dict[type, list[Outcome]] = defaultdict(list)
+        for outcome in outcomes:
+            by_type[type(outcome)].append(outcome)
+        finished = [outcome for outcome in by_type[Finished] if isinstance(outcome, Finished)]
+        self._store_results(tx, [outcome for outcome in finished if outcome.is_final])
+        self._store_stages(tx, [outcome for outcome in finished if not outcome.is_final], owner_of)
+        self._store_errors(tx, [outcome for outcome in by_type[Failed] if isinstance(outcome, Failed)])
+        self.undo(tx, [outcome.claim[:2] for outcome in by_type[Unstarted]])
+        numbers = {outcome.claim.number for outcome in outcomes}
+        rows = tx.for_tasks(
+            f"SELECT is_watched, CASE WHEN holder = ? THEN claim END, {WAITING} FROM palm_tasks "
+            "WHERE (is_watched = 1 OR holder IS NOT NULL OR finished_at IS NULL) AND number {numbers}",
             numbers,
-            *(tx.now + key_delay_s, self._dispatcher),
-            where="state = 'running' AND dispatcher = ?",
+            self._dispatcher,
         )
+        tx.notify_waiting([row[2:] for row in rows])
+        tx.notify_finished(numbers)
+        to_settle = [row[2] for row in rows if row[0] and row[4] not in ("ready", "scheduled")]
+        held = {(row[2], row[1]) for row in rows if row[1] is not None}
+        by_cause = defaultdict[str, list[ClaimId]](list)
+        for outcome in outcomes if held else ():
+            if outcome.claim[:2] in held and not (isinstance(outcome, Failed) and outcome.is_running):
+                by_cause[outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED].append(outcome.claim[:2])
+                if isinstance(outcome, Finished) and outcome.is_once:
+                    self._store_late_results(tx, outcome)
+        return to_settle + [number for cause, claims in by_cause.items() for number in self.abandon(tx, claims, cause)]
 
-    def held_keys(self, tx: TaskTransaction) -> list[int]:
-        """List the tasks whose keys this dispatcher holds, or a dead one did. A dispatcher holds a key until the
-        function has returned, even if the task is cancelled or deleted.
-        """
+    def _store_results(self, tx: TaskTransaction, outcomes: Sequence[Finished]) -> None:
         sql = (
-            "SELECT number FROM palm_tasks WHERE namespace = ? AND key_holder IS NOT NULL "
-            "AND key_holder NOT IN (SELECT id FROM palm_dispatchers WHERE id <> ?)"
+            f"UPDATE palm_tasks SET state = 'done', finished_at = ?, due_at = ? + keep_s, {_END_CLAIM}, {GO_HOME}, "
+            "resume_payload = NULL, result_count = ?, result_form = ?, result = "
         )
-        return first_column(tx.execute(sql, [tx.namespace, self._dispatcher]))
-
-    def release_keys(self, tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
-        """Release the keys of these tasks, unless another live dispatcher holds them. Returns those released."""
-        sql = (
-            "UPDATE palm_tasks SET key_holder = NULL, needs_check = 1 WHERE COALESCE(key_holder, '') <> '' AND "
-            "key_holder NOT IN (SELECT id FROM palm_dispatchers WHERE id <> ?) AND number {numbers} RETURNING number"
-        )
-        return first_column(tx.for_tasks(sql, numbers, self._dispatcher))
-
-    def fail_overdue(self, tx: TaskTransaction, queue: str, due_before: float, error: PalmError) -> None:
-        """Fail the queue's oldest ready tasks if they have been due since `due_before`."""
-        sql = f"SELECT number, due_at {_READY} {tx.skip_locked}"
-        rows = tx.execute(sql, [*self._ready_values(queue, 0), MAX_SWEEP_TASKS])
-        tx.fail({number: error for number, due_at in rows if (due_at or 0) <= due_before})
-
-    # -- time ---------------------------------------------------------------------------------------------------------
-
-    def next_due(self, tx: TaskTransaction, since: float) -> float:
-        """Return the first time from `since` on at which a delayed task is due, or the next firing of a schedule if
-        that is earlier. Returns infinity if there is neither.
-        """
-        rows = tx.execute(
-            f"SELECT due_at FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'scheduled' AND due_at >= ? "
-            "ORDER BY due_at LIMIT 1",
-            [*self._server_key, since],
-        )
-        return min([next_schedule_at(tx, self._server), *(due_at for (due_at,) in rows)])
-
-    def start_due(self, tx: TaskTransaction, since: float) -> float:
-        """Fire the schedules that are due, and mark delayed tasks as ready. Returns the next call's `since`."""
-        enqueue_due_schedules(tx, self._server)
-        rows = tx.execute(
-            f"SELECT number, due_at FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'scheduled' AND due_at >= ? "
-            f"AND due_at <= ? ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_locked}",
-            [*self._server_key, since, tx.now],
-        )
-        tx.update_waiting("state = 'ready'", first_column(rows))
-        return rows[-1][1] if rows else since
-
-    def past_deadline(self, tx: TaskTransaction) -> list[int]:
-        """List waiting tasks whose time to start has passed."""
-        sql = f"SELECT number FROM palm_tasks WHERE {_SERVER_FILTER} AND {CAN_EXPIRE} AND start_by <= ?"
-        return first_column(tx.execute(f"{sql} ORDER BY start_by LIMIT {MAX_SWEEP_TASKS}", [*self._server_key, tx.now]))
-
-    def past_keep(self, tx: TaskTransaction, limit: int) -> list[int]:
-        """List finished tasks whose retention period has passed."""
-        numbers: list[int] = []
-        for state in FINAL_STATES:
-            rows = tx.execute(
-                f"SELECT number FROM palm_tasks WHERE {_SERVER_FILTER} AND state = '{state}' AND due_at <= ? "
-                f"AND is_watched = 0 ORDER BY due_at LIMIT ? {tx.skip_locked}",
-                [*self._server_key, tx.now, limit - len(numbers)],
+        groups = defaultdict[tuple[int, str], list[tuple[bytes, str, int, int]]](list)
+        for outcome in outcomes:
+            row = _packed(outcome.results), self._dispatcher, outcome.claim.number, outcome.claim.serial
+            groups[len(outcome.results), outcome.form].append(row)
+        for group, rows in groups.items():
+            shared = tx.now, tx.now, *group
+            results, _, numbers, serials = zip(*rows, strict=True)
+            sizes = list(map(len, results))
+            if tx.dialect == "sqlite" or len(rows) == 1 or sum(sizes) > MAX_JOINED_RESULTS_BYTES:
+                tx.raw.executemany(f"{sql}? WHERE {_IS_CURRENT}", [(*shared, *row) for row in rows])
+                continue
+            # One statement for all tasks costs a fraction of one for each. The results travel as one string of bytes.
+            tx.execute(
+                f"{sql}SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
+                "serial, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
+                "CAST(? AS BIGINT[]), CAST(? AS INTEGER[])) AS listed (task, serial, size)) AS ended "
+                f"WHERE number = task AND claim = serial AND {_IS_RUNNING} AND holder = ?",
+                [
+                    *shared,
+                    b"".join(results),
+                    *(f"{{{','.join(map(str, column))}}}" for column in (numbers, serials, sizes)),
+                    self._dispatcher,
+                ],
             )
-            numbers += first_column(rows)
-        return numbers
 
-    def delete_past_keep(self, tx: TaskTransaction) -> bool:
-        """Delete a few of the tasks that `past_keep` lists. Returns True if there may be more."""
-        numbers = self.past_keep(tx, MAX_DELETED_TASKS)
-        tx.for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
-        return len(numbers) == MAX_DELETED_TASKS
-
-    def oldest_snapshot(self, tx: TaskTransaction) -> str | None:
-        """Return a value that stays the same for as long as one transaction keeps PostgreSQL from removing old rows."""
-        if tx.dialect == "sqlite":
-            return None
-        [(oldest,)] = tx.execute(
-            "SELECT CAST(backend_xmin AS TEXT) FROM pg_stat_activity WHERE datname = current_database() "
-            "OR datname IS NULL ORDER BY age(backend_xmin) DESC NULLS LAST LIMIT 1"
-        ) or [(None,)]
-        return None if oldest is None else str(oldest)
-
-    # -- dispatchers --------------------------------------------------------------------------------------------------
-
-    def heartbeat(
-        self, tx: TaskTransaction, functions: Collection[str], missing: Mapping[str, str]
-    ) -> dict[str, float]:
-        """Record that this dispatcher is alive, and return the last heartbeat time of the server's other dispatchers.
-
-        `functions` are those of the dispatcher's own instance. `missing` has the error of each route whose tasks are
-        waiting for a function that no instance has.
-        """
-        # If the table is locked, wait here. An idle dispatcher would otherwise take the blocked ones for dead.
-        tx.execute("UPDATE palm_tasks SET crashes = 0 WHERE number = 0")
-        tx.execute(
-            "INSERT INTO palm_dispatchers (id, namespace, server, seen_at, functions, missing) "
-            "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at, "
-            "missing = excluded.missing",
-            [self._dispatcher, *self._server_key, tx.now, json.dumps(sorted(functions)), json.dumps(missing)],
+    def _store_stages(self, tx: TaskTransaction, outcomes: Sequence[Finished], owner_of: Callable[[Lane], str]) -> None:
+        rows = []
+        for outcome in outcomes:
+            lane = Lane(outcome.claim.lane.key, outcome.next_stage, int(len(outcome.results) > 1))
+            placement = _placement(lane, owner_of(lane))
+            rows.append((tx.now, *_next_stage(outcome), *placement, self._dispatcher, *outcome.claim[:2]))
+        # The claims of all stages count as one attempt.
+        _update(
+            tx,
+            f"state = 'ready', due_at = ?, {_NEXT_STAGE}, server = ?, first_server = ?, attempts = attempts - 1, "
+            f"{_END_CLAIM} WHERE {_IS_CURRENT}",
+            rows,
         )
-        correct_schedules(tx.raw, *self._server_key, tx.now)
-        sql = f"SELECT id, seen_at FROM palm_dispatchers WHERE {_SERVER_FILTER} AND id <> ? ORDER BY id"
-        return dict(tx.execute(sql, [*self._server_key, self._dispatcher]))
 
-    def remove_dead(self, tx: TaskTransaction, dispatcher: str, seen_at: float) -> None:
-        """Remove a dispatcher, unless it has sent a heartbeat since `seen_at`."""
-        tx.execute("DELETE FROM palm_dispatchers WHERE id = ? AND seen_at = ?", [dispatcher, seen_at])
+    def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
+        sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
+        started_at = dict[int, float](tx.for_tasks(sql, [outcome.claim.number for outcome in outcomes]))
+        failed, overdue, retried = list[Row](), list[Row](), list[Row]()
+        for claim, error, retry, is_running, is_past_once in outcomes:
+            entry = encode_try(
+                tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(claim.number)
+            )
+            last = entry, self._dispatcher, *claim[:2]
+            if retry is None:
+                row = *tx.failure_values(error), NOWHERE if is_past_once else None, *last
+                (overdue if is_running else failed).append(row)
+            else:
+                stored = tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload
+                retried.append((*stored, FAILED_STAGE if is_past_once else None, *last))
+        shared = f"replay_from = COALESCE(?, replay_from), history = history || ? WHERE {_IS_CURRENT}"
+        fail = f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
+        _update(tx, f"{fail}, {shared}", overdue)
+        _update(tx, f"{fail}, {_END_CLAIM}, {shared}", failed)
+        _update(
+            tx,
+            "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
+            f"resume_payload = COALESCE(?, resume_payload), start_by = NULL, crashes = 0, {_END_CLAIM}, {shared}",
+            retried,
+        )
 
-    def deregister(self, tx: TaskTransaction) -> None:
-        tx.execute("DELETE FROM palm_dispatchers WHERE id = ?", [self._dispatcher])
+    def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
+        """Commit an at-most-once stage that has finished after a cancellation, so that a replay does not repeat it."""
+        changes, values = _NEXT_STAGE, _next_stage(outcome)
+        if outcome.is_final:
+            changes = "result_count = ?, result_form = ?, result = ?"
+            values = len(outcome.results), outcome.form, _packed(outcome.results)
+        row = *values, self._dispatcher, *outcome.claim[:2]
+        _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {_IS_HELD}", [row])
+        blocking.finish_with_late_results(tx, [outcome.claim.number])
+
+    def undo(self, tx: TaskTransaction, claims: Iterable[ClaimId]) -> None:
+        """Return tasks that have not started to their lanes, as if they had never been claimed."""
+        for serial, numbers in _by_serial(claims).items():
+            tx.update_waiting(
+                "state = 'ready', attempts = attempts - 1, "
+                f"started_at = CASE WHEN attempts > 1 OR resume_stage > 0 THEN started_at END, {_RELEASE}",
+                numbers,
+                *(self._dispatcher, serial),
+                where=f"{_IS_RUNNING} AND holder = ? AND claim = ?",
+            )
+
+    def abandon(self, tx: TaskTransaction, claims: Iterable[ClaimId], cause: str = PROCESS_DIED) -> list[int]:
+        """End claims without an outcome. That counts as a crash if the task is running. Returns the tasks to settle."""
+        released = []
+        for serial, numbers in _by_serial(claims).items():
+            where = f"holder = ? AND claim = ? AND number IN ({', '.join(map(str, numbers))})"
+            tx.execute(f"UPDATE palm_tasks SET claim = claim WHERE {where}", [self._dispatcher, serial])  # locks them
+            self._count_crashes(tx, cause, f"{_IS_RUNNING} AND {where}", self._dispatcher, serial)
+            released += self._release(tx, where, self._dispatcher, serial)
+        return released
+
+    def interrupt(self, tx: TaskTransaction, claims: Iterable[ClaimId], cause: str) -> None:
+        """Queue running tasks again, but keep holding them, because this process has yet to exit. That counts as a
+        crash if there is a `cause`.
+        """
+        rows = [(self._dispatcher, *claim) for claim in claims]
+        for row in rows if cause else ():
+            self._count_crashes(tx, cause, _IS_CURRENT, *row)
+        _update(tx, f"state = 'ready', start_by = NULL WHERE {_IS_CURRENT}", rows)
+
+    def held(self, tx: TaskTransaction, *, locks: bool = False) -> dict[ClaimId, bool]:
+        """Return the claims that the journal lists for this dispatcher, and whether the task of each is running."""
+        sql = "SELECT number, claim FROM palm_tasks WHERE namespace = ? AND holder = ? AND"
+        values = [tx.namespace, self._dispatcher]
+        lock = "FOR UPDATE" if locks and tx.skip_locked else ""
+        # A task that is cancelled between the two queries is in both.
+        running = tx.execute(
+            f"{sql} server = ? AND state = 'running' AND dispatcher = holder {lock}", [*values, self._server]
+        )
+        ended = tx.execute(f"{sql} holder IS NOT NULL AND state <> 'running'", values)
+        return {(row[0], row[1]): True for row in running} | {(row[0], row[1]): False for row in ended}
+
+    # -- crashes ------------------------------------------------------------------------------------------------------
 
     def take_over(self, tx: TaskTransaction) -> int:
-        """Release the running tasks whose dispatcher has been removed from the journal, and return their number."""
-        orphans = tx.execute(
-            f"SELECT number, crashes + 1, id, dispatcher, started_at FROM palm_tasks WHERE {_SERVER_FILTER} "
-            f"AND state = 'running' AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {tx.skip_locked}",
-            self._server_key,
+        """End the claims of the dispatchers that have been removed, and return how many of their tasks were running."""
+        is_orphan = f"state = 'running' AND dispatcher {_IS_GONE}"
+        count = self._count_crashes(tx, PROCESS_DIED, f"{_OF_SERVER} AND {is_orphan}", *self._server_key)
+        self._release(
+            tx, f"namespace = ? AND holder IS NOT NULL AND state <> 'running' AND holder {_IS_GONE}", tx.namespace
         )
-        if orphans:
-            lost = FateUnknown("the process died or disconnected")
-            tx.raw.executemany(
-                "UPDATE palm_tasks SET crashes = crashes + 1, history = history || ? WHERE number = ?",
-                [(encode_try(tx.now, dispatcher, lost, start), number) for number, _, _, dispatcher, start in orphans],
-            )
-            tx.fail({number: _dead_letter(id, count) for number, count, id, *_ in orphans if count >= MAX_CRASHES})
-            state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
-            tx.update_waiting(state, first_column(orphans), where="finished_at IS NULL")
-        return len(orphans)
+        # Release 0.4.0 sets only `key_holder`.
+        is_old = f"key_holder IS NOT NULL AND holder IS NULL AND key_holder {_IS_GONE}"
+        self._release(tx, f"namespace = ? AND {is_old}", tx.namespace)
+        return count
+
+    def recall(self, tx: TaskTransaction, server: str) -> None:
+        """Take back the tasks whose later stages wait for `server`, because it has no dispatcher that runs them."""
+        is_away, values = "namespace = ? AND first_server = ? AND server = ?", (*self._server_key, server)
+        self._count_crashes(tx, PROCESS_DIED, f"{is_away} AND state = 'running' AND dispatcher {_IS_GONE}", *values)
+        sql = f"SELECT number FROM palm_tasks WHERE {is_away} AND state <> 'running' LIMIT {MAX_SWEEP_TASKS}"
+        tx.update_waiting(GO_HOME, first_column(tx.execute(f"{sql} {tx.skip_locked}", values)))
+
+    def _count_crashes(self, tx: TaskTransaction, cause: str, where: str, *values: object) -> int:
+        """Queue running tasks again after a crash, or fail those that have had too many. Returns their number."""
+        rows = tx.execute(
+            f"SELECT number, crashes + 1, id, dispatcher, started_at FROM palm_tasks WHERE {where} {tx.skip_locked}",
+            values,
+        )
+        lost = FateUnknown(cause)
+        _update(
+            tx,
+            "crashes = crashes + 1, claim = CASE WHEN holder = dispatcher THEN claim END, history = history || ? "
+            "WHERE number = ?",
+            [(encode_try(tx.now, dispatcher, lost, start), number) for number, _, _, dispatcher, start in rows],
+        )
+        tx.fail({number: _dead_letter(id, count, cause) for number, count, id, *_ in rows if count >= MAX_CRASHES})
+        state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
+        tx.update_waiting(state, first_column(rows), where="finished_at IS NULL")
+        return len(rows)
+
+    def _release(self, tx: TaskTransaction, where: str, *values: object) -> list[int]:
+        """Clear the holder of the tasks that match, and return those tasks."""
+        numbers = first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} {tx.skip_locked}", values))
+        changes = f"{_RELEASE}, needs_check = CASE WHEN key IS NULL THEN needs_check ELSE 1 END"
+        return tx.update_waiting(changes, numbers)
 
     def release_suspect(self, tx: TaskTransaction) -> None:
         """Allow one of the tasks that are suspected of causing crashes to run, unless another suspected task is already
         ready or running.
         """
         rows = tx.execute(
-            f"SELECT state, number FROM palm_tasks WHERE {_SERVER_FILTER} AND crashes >= {SUSPECT_CRASHES} "
+            f"SELECT state, number FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
             "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",
             self._server_key,
         )
         if rows and rows[0][0] == "suspect":
-            tx.update_waiting("state = 'ready'", [rows[0][1]], where="state = 'suspect'")
+            sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
+            tx.update_waiting("state = 'ready'", first_column(tx.execute(sql, [rows[0][1]])))
 
 
-def _dead_letter(id: str, crashes: int) -> DeadLettered:
+def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:
+    if rows:
+        tx.raw.executemany(f"UPDATE palm_tasks SET {changes}", rows)
+
+
+def _by_serial(claims: Iterable[ClaimId]) -> dict[int, list[int]]:
+    numbers = defaultdict[int, list[int]](list)
+    for number, serial in sorted(claims):
+        numbers[serial].append(number)
+    return numbers
+
+
+def _placement(lane: Lane, server: str) -> tuple[str, str | None]:
+    """Return the columns `server` and `first_server` for the lane's tasks while that server has them."""
+    return server, None if server == lane.queue.server else lane.queue.server
+
+
+def _next_stage(outcome: Finished) -> tuple[object, ...]:
+    """Return the parameters of `_NEXT_STAGE`."""
+    results = outcome.results
+    return outcome.next_stage, _packed(results), int(len(results) > 1), FAILED_STAGE if outcome.is_once else None
+
+
+def _packed(results: Sequence[bytes]) -> bytes:
+    return results[0] if len(results) == 1 else msgspec.msgpack.encode(results)
+
+
+def _dead_letter(id: str, crashes: int, cause: str) -> DeadLettered:
+    hint = "If its function can crash, or holds the GIL for seconds and so stops the heartbeats, give it process=True"
     return DeadLettered(
-        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while dispatching it. If its "
-        "function can crash, or holds the GIL for seconds and so stops the heartbeats, give it process=True"
+        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while running it. "
+        + (hint if cause == PROCESS_DIED else f"The last time, {cause}")
     )

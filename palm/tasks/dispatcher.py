@@ -1,67 +1,56 @@
-"""Defines the dispatcher, a thread that runs in a server's process. The dispatcher claims the server's tasks from the
-journal, sends the tasks to be run, and stores their outcomes.
+"""Defines the dispatcher, a thread that runs in a server's process. It claims tasks from the journal when there are
+free slots for them, hands them to a runner, and stores their outcomes.
 
-The dispatcher sends tasks through an ordinary client, so they are load-balanced and redelivered like any other message.
-Each iteration of its loop is one transaction that stores the new outcomes and claims more tasks. Heartbeats,
-unblocking and deleting have transactions of their own.
+A claim covers one stage of a task, and lasts until the function returns or the claim is taken over. Nothing but the
+journal ever runs a stage again. Each iteration of the loop has one transaction that stores the new outcomes and makes
+new claims. Heartbeats, sweeps, unblocking and deleting have transactions of their own.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections import deque
+from collections import Counter, deque
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Callable, Iterator, Mapping, TypeVar
+from typing import Callable, Collection, Iterator, Mapping, Sequence, TypeVar
 
 from palm.client_core.core import ClientCore
-from palm.core.event import TasksCancelled
 from palm.errors import PalmError
 from palm.ports.journal import journal_timeout
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.user_code.declarations.capacity import Capacity
-from palm.tasks import blocking, notices
-from palm.tasks.claims import SUSPECT_CRASHES, Claim, Claims, TaskOutcome
-from palm.tasks.ready_queues import ReadyQueues
-from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Queue, parse_queue
-from palm.tasks.senders import Senders
+from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.declarations.options import options_of
+from palm.tasks import blocking, notices, timers
+from palm.tasks.claims import SUSPECT_CRASHES, Claims
+from palm.tasks.local_runner import LocalRunner, Offer
+from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, fate_unknown_error
+from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
+from palm.tasks.remote_runner import Plan, RemoteRunner
+from palm.tasks.roster import HEARTBEAT_INTERVAL_S, LEASE_S, Claimable, Member, Roster, can_claim
+from palm.tasks.schedules import correct_schedules
+from palm.tasks.table import later_servers
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, task_transaction
-
-HEARTBEAT_INTERVAL_S = 2.0
-"""The interval between a dispatcher's heartbeats. If the notification about a new task is lost, the task is delayed by
-at most this interval.
-"""
-
-UNREGISTERED_TIMEOUT_S = 5.0
-"""A dispatcher is considered dead if its last heartbeat is at least this old and the server instance that runs the
-dispatcher has left the registry.
-"""
-
-HEARTBEAT_TIMEOUT_S = 30.0
-"""If a dispatcher writes no heartbeat to the journal for this long, the other dispatchers consider it dead, even if its
-server instance is still in the registry. A dispatcher that measures this timeout excludes any period in which it could
-not reach the journal itself.
-"""
+from palm.tasks.watchdog import Watchdog
 
 JOURNAL_TIMEOUT_S = 60.0
 """How long to wait for a silent database before reconnecting, in case it is a frozen primary that has been replaced."""
 
 RETRY_DELAY_S = 0.5
-WARNING_INTERVAL_S = 60.0
 MIN_WAIT_S = 0.005
 """The shortest wait between transactions. This minimum prevents a busy loop when another dispatcher has locked a due
 task or schedule and has not committed yet.
 """
 
+REMOTE_POLL_S = 0.5
+"""How often to look for a dispatcher or an instance that can take tasks which this instance cannot run."""
+
 SNAPSHOT_SWEEP_INTERVAL_S = 30.0
 """The interval between sweeps while another transaction holds a snapshot, which makes them slow. A *sweep* searches the
-whole table for work that no notice has announced. Otherwise every heartbeat is followed by one.
+whole table for work that no notice has announced. Otherwise there is one for every heartbeat.
 """
-
-INTERRUPTED_KEY_DELAY_S = 3.0
-"""How long a task with a key waits after a shutdown has interrupted it, so that its process can exit first."""
 
 Value = TypeVar("Value")
 
@@ -69,59 +58,58 @@ log = logging.getLogger("palm.server")
 
 
 class Dispatcher:
-    """Dispatches one server's tasks until it is stopped. Its public methods are thread-safe and do not block.
+    """Dispatches one server's tasks until it is stopped. Create it and call its methods on the instance's event loop.
 
     Args:
         core: A client for the exclusive use of this dispatcher, which closes it when stopping.
-        server: The server's name.
-        instance: The id of the server instance in this process.
-        functions: The limits of each of the instance's functions.
-        cancel_locally: Cancels tasks on that instance. It must be thread-safe.
+        instance: The server instance in this process.
     """
 
-    def __init__(
-        self,
-        core: ClientCore,
-        server: str,
-        instance: str,
-        functions: Mapping[str, Capacity],
-        cancel_locally: Callable[[TasksCancelled], None],
-    ) -> None:
+    _remote: RemoteRunner
+
+    def __init__(self, core: ClientCore, instance: ServerInstance) -> None:
         self.is_busy = False
         """Whether any of this dispatcher's tasks are still running. This flag is meaningful only after `drain`."""
         self._core = core
-        self._server = server
         self._instance = instance
-        self._functions = functions
-        self._cancel_locally = cancel_locally
-        self._claims = Claims(core.namespace, server, instance)
-        self._queues = ReadyQueues(self._claims, {name for name, limits in functions.items() if limits.is_plain})
-        self._notices: deque[str] = deque()
+        self._host = instance.host
+        self._server = instance.name
+        self._id = instance.host.transport.peer
         self._signal = core.world.create_signal()
+        self._local = LocalRunner(instance, self._signal.set)
+        self._watchdog = Watchdog(instance)
+        self._claims = Claims(core.namespace, self._server, self._id)
+        self._lanes = ReadyLanes(self._claims)
+        self._roster = Roster(self._server, self._id)
+        self._notices: deque[str] = deque()
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
-        self._claimed: dict[tuple[int, int], Claim] = {}
-        """The claimed tasks whose outcomes are not stored yet, keyed by `(number, attempts)`."""
-        self._outcomes: list[TaskOutcome] = []
-        self._must_reconcile = False
-        """Whether the journal may list claims that `_claimed` does not, as after a commit without a reply."""
-        self._heartbeat_at = self._swept_at = -inf
+        self._stop_cause = ""
+        self._held: set[ClaimId] = set()
+        """The claims that were handed to a runner, and whose end is not stored yet."""
+        self._revoked: set[ClaimId] = set()
+        """Those of `_held` whose tasks the journal no longer lists as running here."""
+        self._unconfirmed: deque[int] = deque(maxlen=64)
+        """The serial numbers of the latest claims whose commit has failed, and may have succeeded nevertheless."""
+        self._outcomes: list[Outcome] = []
+        self._claimable: Claimable = {}
+        self._has_helpers = False
+        """Whether this server has an instance without a dispatcher."""
+        self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
+        self._lease_until = 0
+        self._heartbeat_at = self._sweep_at = self._swept_at = -inf
+        """When the next heartbeat and sweep are due, and when the last sweep was made."""
         self._snapshot: str | None = None
         self._due_at = inf
         """When the next delayed task or schedule is due."""
         self._due_since = 0.0
         """The time before which all delayed tasks have been made ready."""
         self._check_from: int | None = None
-        """The row number from which there may be tasks for `blocking.advance`, or None if there are none."""
-        self._must_expire = self._must_delete = False
-        self._other_dispatchers: dict[str, tuple[float, float]] = {}
-        """For each other dispatcher, the time of its last heartbeat as stored in the journal, and the seconds for which
-        this dispatcher has seen no new one.
-        """
-        self._warned_at: float | None = None
-        """When the current error was last logged, or None if the last transaction succeeded."""
+        """The row number from which there may be tasks to settle, or None if there are none."""
+        self._must_scan = self._must_expire = self._must_delete = False
 
     def start(self) -> None:
+        self._watchdog.start()
         self._core.world.spawn("dispatcher", self._run)
 
     def drain(self) -> None:
@@ -131,6 +119,11 @@ class Dispatcher:
 
     def stop(self, on_stopped: Callable[[], None]) -> None:
         """Store the last outcomes, requeue the unfinished tasks, close the client, and then call `on_stopped`."""
+        # A deploy does not count against the tasks that it interrupts, but a stop that one may have caused does.
+        unplanned = "" if self._is_draining else "the process stopped without draining"
+        self._stop_cause = self._instance.stop_cause or self._instance.health.hang or unplanned
+        self._local.stop()
+        self._watchdog.stop()
         self._is_draining, self._on_stopped = True, on_stopped
         self._signal.set()
 
@@ -139,233 +132,349 @@ class Dispatcher:
         self._signal.set()
 
     def _run(self) -> None:
-        core, senders = self._core, None
+        core, is_connected = self._core, False
         unsubscribe = core.journal.subscribe(notices.work_channel(core.namespace, self._server), self._on_notification)
         while self._on_stopped is None:
             try:
-                if senders is None:
-                    engine = self._core.run_steps(core.connect)
-                    rates = {name: limits.rate * (limits.batch or 1) for name, limits in self._functions.items()}
-                    senders = self._call_on_io_thread(
-                        partial(
-                            Senders, engine, self._server, self._instance, rates, self._signal.set, self._cancel_locally
-                        )
-                    )
-                wait_s = self._run_iteration(senders)
+                if not is_connected:
+                    create = partial(RemoteRunner, core.run_steps(core.connect), self._server, self._signal.set)
+                    self._remote, is_connected = self._call_on_io_thread(create), True
+                wait_s = self._run_iteration()
             except PalmError as error:
                 self._on_error(error)
                 time.sleep(RETRY_DELAY_S)
             else:
+                self._watchdog.on_progress()
                 self._signal.wait(wait_s)
         unsubscribe()
-        if senders is not None:
+        if is_connected:
             with suppress(PalmError):  # the other dispatchers will take over
-                self._shut_down(senders)
+                self._shut_down()
         core.close()
         core.world.stop(self._on_stopped)
 
     def _on_error(self, error: PalmError) -> None:
-        # Forget the other dispatchers' heartbeats. They may not have been able to reach the journal either, so missing
-        # heartbeats do not show that they have died.
-        self._must_reconcile, self._other_dispatchers, self._heartbeat_at = True, {}, -inf
-        self._swept_at = -inf  # the failed transaction may have consumed notices
-        self.is_busy = bool(self._claimed)
-        if self._warned_at is None or time.monotonic() - self._warned_at >= WARNING_INTERVAL_S:
-            self._warned_at = time.monotonic()
-            log.warning("cannot dispatch the tasks of %s, and will keep trying: %s", self._server, error)
+        self._roster.forget_silences()
+        # The failed transaction may have been committed, and may have consumed notices.
+        self._heartbeat_at = self._sweep_at = self._swept_at = -inf
+        self.is_busy = bool(self._held)
+        self._watchdog.on_error(error)
 
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
-            tx.prefer_indexes()
             yield tx
         self._notices.extend(text for server, text in tx.notices if server == self._server)
 
-    def _run_iteration(self, senders: Senders) -> float:
+    def _run_iteration(self) -> float:
         """Do the work that is due, and return the number of seconds to wait before the next iteration."""
-        if time.monotonic() - self._heartbeat_at >= HEARTBEAT_INTERVAL_S:
-            self._heartbeat(senders)
+        self._read_notices()
+        if time.monotonic() >= self._heartbeat_at:
+            self._heartbeat()
         is_draining = self._is_draining
-        withdrawn, is_running = self._call_on_io_thread(senders.drain) if is_draining else ([], False)
-        for task in withdrawn:
-            self._claimed.pop(task[:2], None)
-            self._must_reconcile = True
-        watched = self._exchange(senders, is_draining)
-        if watched or self._must_expire or self._check_from is not None:
-            self._unblock(watched)
+        to_settle, waits_for_others = self._exchange(is_draining)
+        if time.monotonic() >= self._sweep_at:
+            self._sweep()
+            waits_for_others = True
+        if to_settle or self._must_expire or self._check_from is not None:
+            self._settle(to_settle)
         if self._must_delete:
             with self._transaction() as tx:
-                self._must_delete = self._claims.delete_past_keep(tx)
+                self._must_delete = timers.delete_past_keep(tx, self._server)
         if is_draining:
-            self.is_busy = is_running and bool(self._claimed)
-        if self._warned_at is not None:
-            self._warned_at = None
-            log.warning("the tasks of %s are being dispatched again", self._server)
-        if self._notices:
+            self.is_busy = len(self._held) > self._local.overdue_count
+        if self._notices or self._outcomes:
             return 0
         if self._must_delete or self._must_expire or self._check_from is not None:
             return MIN_WAIT_S
-        wait_s = self._heartbeat_at + HEARTBEAT_INTERVAL_S - time.monotonic()
-        if is_draining and self._claimed:
-            # Poll, because nothing wakes this thread when a draining instance hands a message back unprocessed.
-            wait_s = min(wait_s, 0.1)
-        return max(MIN_WAIT_S, min(wait_s, self._due_at - time.time()))
+        wait_s = min(self._heartbeat_at - time.monotonic(), self._due_at - time.time())
+        return max(MIN_WAIT_S, min(wait_s, REMOTE_POLL_S if waits_for_others and self._lanes.pending else inf))
 
-    def _read_notices(self) -> tuple[bool, bool]:
-        """Apply the new notices. Returns whether to search all queues, and whether a task may have been cancelled."""
-        must_scan = was_cancelled = False
+    def _read_notices(self) -> None:
         for _ in range(len(self._notices)):
             try:
                 match self._notices.popleft().split():
                     case [notices.READY, first, tag]:
-                        must_scan |= not self._queues.on_ready(int(first), tag)
+                        self._must_scan |= not self._lanes.on_ready(int(first), tag)
                     case [notices.DUE, at]:
                         self._due_at, self._due_since = min(self._due_at, float(at)), min(self._due_since, float(at))
                     case [notices.CHECK, first]:
                         self._check_from = int(first) if self._check_from is None else min(int(first), self._check_from)
                     case [notices.CANCELLED]:
-                        was_cancelled = True
+                        self._heartbeat_at = -inf if self._held else self._heartbeat_at
                     case _:
-                        must_scan = True
+                        self._must_scan = True
             except ValueError:
-                must_scan = True
-        return must_scan, was_cancelled
+                self._must_scan = True
 
-    def _exchange(self, senders: Senders, is_draining: bool) -> list[int]:
-        """Store outcomes and claim tasks in one transaction. Returns the ended tasks that others wait for."""
-        claims, queues = self._claims, self._queues
-        must_scan, was_cancelled = self._read_notices()
-        task_outcomes, capacities = self._call_on_io_thread(senders.poll)
-        self._outcomes += task_outcomes
-        ended = {key: self._claimed[key] for outcome in self._outcomes if (key := outcome[:2]) in self._claimed}
-        claimed: dict[str, list[Claim]] = {}
-        backlogged: list[Queue] = []
-        lost: set[tuple[int, int]] = set()
-        has_work = self._outcomes or must_scan or was_cancelled or self._must_reconcile or self._due_at <= time.time()
-        if not has_work and (is_draining or not queues.pending):
-            self._core.world.submit(partial(senders.send, claimed, backlogged, lost))
-            return []
-        with self._transaction() as tx:
-            watched = claims.finish(tx, self._outcomes) if self._outcomes else []
-            free_keys = {task.number for task in ended.values() if task.key is not None}
-            if was_cancelled or self._must_reconcile:
-                held = self._claimed.keys() - ended.keys()
-                stored = claims.running(tx, None if self._must_reconcile else [number for number, _ in held])
-                unheld = [number for number, _ in stored - held]
-                claims.requeue(tx, unheld)
-                free_keys.update(unheld)
-                lost = held - stored
-            if free_keys:
-                watched += claims.release_keys(tx, free_keys - {key[0] for key in self._claimed if key not in ended})
-            if any(task.crashes >= SUSPECT_CRASHES for task in ended.values()):
-                claims.release_suspect(tx)
-            if must_scan:
-                self._scan(tx)
-            if self._due_at <= tx.now:
-                self._due_since = claims.start_due(tx, self._due_since)
-                self._due_at = claims.next_due(tx, self._due_since)
+    # -- claiming -----------------------------------------------------------------------------------------------------
+
+    def _exchange(self, is_draining: bool) -> tuple[list[int], bool]:
+        """Store outcomes and make claims in one transaction, and start the claims.
+
+        Returns the tasks to settle, and whether a lane has tasks that this instance cannot run.
+        """
+        offers, started, wanted = _take_all(self._local.offers), list[Claim](), {}
+        try:
+            self._collect_outcomes()
+            lanes = [] if is_draining else [*self._lanes.pending]
+            plans = self._plan(lanes)
+            remote = [
+                lane for lane in lanes if not self._runs_here(lane, plans) or (lane in plans and plans[lane].room)
+            ]
+            to_settle: list[int] = []
+            if (
+                self._outcomes
+                or offers
+                or self._must_scan
+                or self._due_at <= time.time()
+                or self._can_pass_on(remote, plans)
+            ):
+                to_settle, started = self._commit([] if is_draining else offers, remote, plans)
             if not is_draining:
-                claimed, backlogged = queues.claim(tx, capacities)
-        self._outcomes, self._must_reconcile = [], False
-        for key in ended:
-            del self._claimed[key]
-        self._claimed.update((task[:2], task) for tasks in claimed.values() for task in tasks)
-        self._core.world.submit(partial(senders.send, claimed, backlogged, lost))
-        return watched
+                if self._lanes.pending.keys() - lanes:
+                    self._signal.set()  # to plan the lanes that the transaction has found
+                here = [lane for lane in self._lanes.pending if self._runs_here(lane, plans)]
+                wanted = {lane: self._roster.works_elsewhere(lane) for lane in here}
+            return to_settle, bool(remote) or self._has_helpers
+        finally:
+            self._host.submit(partial(self._local.update, offers, started, wanted, self._lease_until))
 
-    def _unblock(self, watched: list[int]) -> None:
-        with self._transaction() as tx:
-            found = [] if self._check_from is None else blocking.unchecked(tx, self._check_from)
-            late = self._claims.past_deadline(tx) if self._must_expire or found else []
-            if watched or found or late:
-                tx.lock_namespace()
-                blocking.expire(tx, late)
-                blocking.advance(tx, {*watched, *found})
+    def _collect_outcomes(self) -> None:
+        for outcome in (*_take_all(self._local.outcomes), *_take_all(self._remote.outcomes)):
+            # A function that was told of a cancellation may have returned early.
+            if (
+                self._revoked
+                and type(outcome) is Finished
+                and outcome.claim[:2] in self._revoked
+                and not outcome.is_once
+            ):
+                outcome = Released(outcome.claim)
+            self._outcomes.append(outcome)
+
+    def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
+        """Consult the registry about the lanes whose routes begin here, unless this instance can simply run them."""
+        lanes = [
+            lane
+            for lane in lanes
+            if lane.queue.server == self._server and (self._has_helpers or not self._runs_here(lane, {}))
+        ]
+        return self._call_on_io_thread(partial(self._remote.plan, lanes)) if lanes else {}
+
+    def _runs_here(self, lane: Lane, plans: Mapping[Lane, Plan]) -> bool:
+        if lane.target.server != self._server or not can_claim(self._claimable, lane):
+            return False
+        is_checked = len(lane.queue.route) == 1 or lane.queue.server != self._server
+        return is_checked or (lane in plans and plans[lane].is_stagewise)
+
+    def _owner_of(self, lane: Lane) -> str:
+        """Return the server whose dispatchers should have the lane's tasks."""
+        is_here = lane.target.server == self._server and can_claim(self._claimable, lane)
+        return self._server if is_here else self._roster.owner_of(lane)
+
+    def _can_pass_on(self, lanes: Sequence[Lane], plans: Mapping[Lane, Plan]) -> bool:
+        """Whether one of the lanes has room through the client, or may belong to another server."""
+        return any(
+            lane.queue.server != self._server
+            or (lane in plans and (plans[lane].room or lane.target.server != self._server))
+            for lane in lanes
+        )
+
+    def _commit(
+        self, offers: Sequence[Offer], remote: Sequence[Lane], plans: Mapping[Lane, Plan]
+    ) -> tuple[list[int], list[Claim]]:
+        """Run the transaction of `_exchange`. Returns the tasks to settle, and the claims to start on this instance."""
+        outcomes, claims = self._outcomes, self._claims
+        touched = {*remote, *(outcome.claim.lane for outcome in outcomes)}
+        reads_roster = bool(self._local.failing) or any(
+            stage.server != self._server for lane in touched for stage in lane.queue.route
+        )
+        claims.serial += 1
+        try:
+            with self._transaction() as tx:
+                if reads_roster:
+                    self._roster.read(tx)
+                to_settle = claims.record(tx, outcomes, self._owner_of) if outcomes else []
+                if any(outcome.claim.crashes >= SUSPECT_CRASHES - 1 for outcome in outcomes):
+                    claims.release_suspect(tx)
+                if self._must_scan:
+                    self._scan(tx)
+                if self._due_at <= tx.now:
+                    self._due_since = timers.start_due(tx, self._server, self._due_since)
+                    self._due_at = timers.next_due(tx, self._server, self._due_since)
+                local = self._claim_for(tx, offers)
+                sent = {lane: self._pass_on(tx, lane, plans.get(lane)) for lane in remote}
+        except PalmError:
+            self._unconfirmed.append(claims.serial)
+            raise
+        self._outcomes = []
+        ended = {outcome.claim[:2] for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
+        self._held -= ended
+        self._revoked -= ended
+        if reads_roster:
+            self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
+        for lane, claimed in sent.items():
+            if claimed := self._accept(claimed, plans, is_local=False):
+                self._core.world.submit(partial(self._remote.send, lane, claimed, self._lease_until))
+        return to_settle, self._accept(local, plans, is_local=True)
+
+    def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> list[Claim]:
+        counts = Counter[Lane]()
+        for offer in offers:
+            counts[offer.lane] += offer.tasks
+        claimed = []
+        for lane, count in counts.items():
+            if lane in self._lanes.pending:
+                is_failing = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
+                claimed += self._lanes.claim(tx, lane, count, leaves_retries=is_failing)
+        return claimed
+
+    def _pass_on(self, tx: TaskTransaction, lane: Lane, plan: Plan | None) -> list[Claim]:
+        """Move the lane's tasks to the server that should have them, or claim some to send through the client."""
+        is_home, owner = lane.queue.server == self._server, self._owner_of(lane)
+        if lane not in self._lanes.pending or (is_home and plan is None):
+            return []
+        if owner != self._server and (plan is None or plan.is_stagewise):
+            self._lanes.move(tx, lane, owner)
+        elif plan is not None and plan.room:
+            # Only a dispatcher's own instance shows when a function has returned, so keep the tasks with keys for one.
+            if plan.is_stagewise and any(member.can_claim(lane) for member in self._all_dispatchers().values()):
+                return self._lanes.claim_keyless(tx, lane, plan.room)
+            return self._lanes.claim(tx, lane, plan.room)
+        return []
+
+    def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
+        """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
+        self._held.update(claim[:2] for claim in claimed)
+        runnable = []
+        for claim in claimed:
+            if claim.crashes and self._may_have_run_once(claim, plans.get(claim.lane), is_local):
+                self._outcomes.append(Failed(claim, fate_unknown_error(claim.id)))
+            else:
+                runnable.append(claim)
+        return runnable
+
+    def _may_have_run_once(self, claim: Claim, plan: Plan | None, is_local: bool) -> bool:
+        if plan is not None and (plan.has_once if claim.was_claimed_whole else plan.is_once):
+            return True
+        return is_local and options_of(self._instance.functions[claim.lane.target.function]).at_most_once
+
+    def _settle(self, numbers: Collection[int]) -> None:
+        found, late = [], []
+        if self._must_expire or self._check_from is not None:
+            with self._transaction() as tx:
+                found = [] if self._check_from is None else blocking.unchecked(tx, self._check_from)
+                late = timers.past_deadline(tx, self._server) if self._must_expire or found else []
+                numbers = {*numbers, *found, *blocking.expire(tx, late)}
+        blocking.settle(self._transaction, numbers)
         self._check_from = found[-1] + 1 if len(found) == MAX_SWEEP_TASKS else None
         self._must_expire = len(late) == MAX_SWEEP_TASKS
 
-    def _heartbeat(self, senders: Senders) -> None:
-        """Record that this dispatcher is alive, take over the tasks of dead ones, and sweep if that is due."""
-        claims, dead = self._claims, self._find_dead()
-        missing = self._call_on_io_thread(senders.missing_functions) if self._queues.pending else {}
-        with self._transaction() as tx:
-            reasons = {parse_queue(key).text: str(error) for key, (error, _) in missing.items()}
-            others, observed_at = claims.heartbeat(tx, self._functions, reasons), time.monotonic()
-            # A long gap between this dispatcher's own heartbeats means that the journal has stalled, perhaps for all.
-            gap_s = observed_at - self._heartbeat_at
-            if gap_s > 2 * HEARTBEAT_INTERVAL_S:
-                gap_s = HEARTBEAT_INTERVAL_S
-            for dispatcher, seen_at in dead.items():
-                claims.remove_dead(tx, dispatcher, seen_at)
-            before, self._snapshot = self._snapshot, claims.oldest_snapshot(tx)
-            is_slow = before is not None and before == self._snapshot
-            if dead or not is_slow or observed_at - self._swept_at >= SNAPSHOT_SWEEP_INTERVAL_S:
-                self._sweep(tx, missing)
-            else:
-                self._queues.poll()
-                self._due_at = claims.next_due(tx, self._due_since)
-        self._other_dispatchers = {
-            id: (seen_at, known[1] + gap_s if (known := self._other_dispatchers.get(id)) and known[0] == seen_at else 0)
-            for id, seen_at in others.items()
-        }
-        self._heartbeat_at = observed_at
-        if self._claimed:
-            self._notices.append(notices.CANCELLED)  # in case that notice was lost
-        self._core.world.submit(partial(senders.on_heartbeat, list(self._other_dispatchers)))
+    # -- the lease ----------------------------------------------------------------------------------------------------
 
-    def _sweep(self, tx: TaskTransaction, missing: Mapping[str, tuple[PalmError, float]]) -> None:
-        claims = self._claims
+    def _heartbeat(self) -> None:
+        """Renew the lease, compare this dispatcher's claims with the journal's, and remove dead dispatchers."""
+        dead = self._roster.find_dead(self._registered)
+        self._missing = self._call_on_io_thread(self._remote.missing_functions) if self._lanes.pending else {}
+        self._claimable = self._local.claimable()
+        began_at, began_ns = time.monotonic(), self._host.now()
+        with self._transaction() as tx:
+            missing = {lane.queue.text: str(error) for lane, (error, _) in self._missing.items()}
+            was_listed = self._roster.beat(tx, self._instance.functions, self._claimable, self._local.failing, missing)
+            # If this dispatcher was taken for dead, a takeover may be in progress.
+            stored = self._claims.held(tx, locks=not was_listed)
+            unknown = stored.keys() - self._held
+            self._end_unknown_claims(tx, unknown)
+            self._roster.remove(tx, dead)
+        if revoked := {claim for claim in self._held - self._revoked if not stored.get(claim)}:
+            self._revoked |= revoked
+            self._host.submit(partial(self._local.revoke, revoked))
+            self._core.world.submit(partial(self._remote.revoke, revoked))
+        self._lease_until = began_ns + int(LEASE_S * 1e9)
+        next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
+        self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
+        if dead or unknown:
+            self._sweep_at = self._swept_at = -inf
+        self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
+        self._has_helpers = self._call_on_io_thread(self._remote.has_helpers)
+
+    def _end_unknown_claims(self, tx: TaskTransaction, claims: Collection[ClaimId]) -> None:
+        """End claims that only the journal lists. If their commit got no reply, they have not started. Otherwise the
+        journal has lost the commits that ended them, and they may have run.
+        """
+        self._claims.undo(tx, [claim for claim in claims if claim[1] in self._unconfirmed])
+        self._claims.abandon(tx, claims)
+
+    def _all_dispatchers(self) -> dict[str, Member]:
+        return {**self._roster.others, self._id: Member(self._server, time.time(), None, self._claimable, ())}
+
+    def _registered(self) -> set[str] | None:
+        with suppress(PalmError):
+            instances = self._core.run_steps(
+                lambda wake: self._core.await_on_io_thread(wake, ClientEngine.instances, HEARTBEAT_INTERVAL_S / 2)
+            )
+            return {instance.peer for instance in instances}
+        return None
+
+    def _sweep(self) -> None:
+        with self._transaction() as tx:
+            correct_schedules(tx.raw, tx.namespace, self._server, tx.now)
+            before, self._snapshot = self._snapshot, timers.oldest_snapshot(tx)
+            is_slow = before is not None and before == self._snapshot
+            if is_slow and time.monotonic() - self._swept_at < SNAPSHOT_SWEEP_INTERVAL_S:
+                self._lanes.poll()
+                self._due_at = timers.next_due(tx, self._server, self._due_since)
+            else:
+                self._search_table(tx)
+                self._swept_at = time.monotonic()
+        # A slow sweep must leave time in which tasks can start.
+        self._sweep_at = max(self._heartbeat_at, time.monotonic() + HEARTBEAT_INTERVAL_S / 2)
+        if self._lanes.pending:
+            self._signal.set()
+
+    def _search_table(self, tx: TaskTransaction) -> None:
+        claims, server = self._claims, self._server
         if count := claims.take_over(tx):
-            log.warning("took over %d running tasks of %s from a dispatcher that has died", count, self._server)
+            log.warning("took over %d running tasks of %s from a dispatcher that has died", count, server)
+        for later in later_servers(tx.raw, tx.namespace, server):
+            if not any(other.server == later and other.claimable for other in self._roster.others.values()):
+                claims.recall(tx, later)
         claims.release_suspect(tx)
-        claims.release_keys(tx, set(claims.held_keys(tx)) - {number for number, _ in self._claimed})
-        for key, (error, missing_s) in missing.items():
+        for lane, (error, missing_s) in self._missing.items():
             if missing_s >= MISSING_FUNCTION_WAIT_S:
-                claims.fail_overdue(tx, key, tx.now - MISSING_FUNCTION_WAIT_S, error)
+                self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
         self._scan(tx)
-        self._swept_at, self._check_from = time.monotonic(), min(blocking.unchecked(tx, 0), default=None)
-        self._must_expire, self._must_delete = bool(claims.past_deadline(tx)), bool(claims.past_keep(tx, 1))
+        self._check_from = min(blocking.unchecked(tx, 0), default=None)
+        self._must_expire = bool(timers.past_deadline(tx, server))
+        self._must_delete = bool(timers.past_keep(tx, server, 1))
 
     def _scan(self, tx: TaskTransaction) -> None:
         """Find the ready and the delayed tasks without relying on notices."""
-        self._queues.scan(tx)
-        self._due_at, self._due_since = self._claims.next_due(tx, 0.0), 0.0
+        self._lanes.scan(tx)
+        self._must_scan, self._due_at, self._due_since = False, timers.next_due(tx, self._server, 0.0), 0.0
 
-    def _find_dead(self) -> dict[str, float]:
-        """Return the dispatchers that appear to be dead, with the time of the last heartbeat seen from each."""
-        now = time.time()
-        # A dispatcher with a registry of its own is never in this one, so allow for stalls and slow clocks.
-        late = [
-            id
-            for id, (seen_at, silent_s) in self._other_dispatchers.items()
-            if now - seen_at >= UNREGISTERED_TIMEOUT_S and silent_s > 1.5 * HEARTBEAT_INTERVAL_S
+    def _shut_down(self) -> None:
+        """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
+        running = self._local.unfinished() + self._call_on_io_thread(self._remote.stop)
+        self._collect_outcomes()
+        self._outcomes += [
+            Failed(claim, fate_unknown_error(claim.id), is_running=True) for claim, once in running if once
         ]
-        if late:
-            try:
-                instances = self._core.run_steps(
-                    lambda wake: self._core.await_on_io_thread(wake, ClientEngine.instances, HEARTBEAT_INTERVAL_S / 2)
-                )
-                late = [id for id in late if all(instance.peer != id for instance in instances)]
-            except PalmError:
-                late = []
-        return {
-            id: seen_at
-            for id, (seen_at, silent_s) in self._other_dispatchers.items()
-            if id in late or silent_s >= HEARTBEAT_TIMEOUT_S
-        }
-
-    def _shut_down(self, senders: Senders) -> None:
-        """Requeue the unfinished tasks. An orderly shutdown does not count as a crash of those that are running."""
-        claims = self._claims
-        started, task_outcomes = self._call_on_io_thread(senders.stop)
         with self._transaction() as tx:
-            watched = claims.finish(tx, task_outcomes) if (task_outcomes := self._outcomes + task_outcomes) else []
-            claims.interrupt(tx, started, INTERRUPTED_KEY_DELAY_S)
-            claims.requeue(tx, [number for number, _ in claims.running(tx)])
-            watched += claims.release_keys(tx, claims.held_keys(tx))
-            claims.deregister(tx)
-        if watched:
-            self._unblock(watched)
+            to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []
+            self._claims.interrupt(tx, [claim[:2] for claim, _ in running], self._stop_cause)
+            self._claims.undo(tx, [claim for claim, is_running in self._claims.held(tx).items() if is_running])
+            self._roster.leave(tx, holds_claims=bool(self._claims.held(tx)))
+        blocking.settle(self._transaction, to_settle)
 
     def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:
         return self._core.run_steps(lambda wake: self._core.call_on_io_thread(wake, function))
+
+
+def _take_all(items: deque[Value]) -> list[Value]:
+    """Empty a queue that another thread fills, and may clear."""
+    taken = []
+    with suppress(IndexError):
+        for _ in range(len(items)):
+            taken.append(items.popleft())
+    return taken

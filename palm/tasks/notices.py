@@ -9,7 +9,7 @@ from __future__ import annotations
 from zlib import crc32
 
 READY = "ready"
-"""`ready FIRST QUEUE`: tasks of the queue with this `queue_tag` are ready, none with a row number below `FIRST`."""
+"""`ready FIRST LANE`: tasks of the lane with this `lane_tag` are ready, none with a row number below `FIRST`."""
 
 DUE = "due"
 """`due TIME`: a delayed task becomes due at this Unix time."""
@@ -31,6 +31,6 @@ def work_channel(namespace: str, server: str) -> str:
     return f"tasks of {namespace} {server}"
 
 
-def queue_tag(key: str) -> str:
-    """Return a short name for a queue, whose key may be too long for a notification."""
-    return f"{crc32(key.encode()):x}"
+def lane_tag(key: str, stage: int = 0, is_split: int = 0) -> str:
+    """Return a short name for a `Lane`, whose key may be too long for a notification."""
+    return f"{crc32(key.encode()):x}" + (f"/{stage}/{is_split}" if stage else "")

@@ -12,7 +12,7 @@ from typing import Any, Callable, NamedTuple
 from palm import errors
 from palm.client_core.dead_letters.file_store import route_as_json
 from palm.client_core.message_errors import rebuild_error
-from palm.core.route import Route, RouteText, parse_route
+from palm.core.route import Route, RouteText, Stage, parse_route
 from palm.core.text.names import check_name
 from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
@@ -22,6 +22,12 @@ from palm.wire.failure import shorten
 
 MISSING_FUNCTION_WAIT_S = 600.0
 """How long a task waits for a function that no instance of its server has, before it fails with `NoSuchFunction`."""
+
+SCHEDULE_KEY = "\tschedule "
+"""The prefix of the key that the tasks of a schedule with `overlap=False` share. A user's key cannot have a tab."""
+
+FAILED_STAGE, NOWHERE = "stage", "nowhere"
+"""The values of the column `replay_from` once an at-most-once stage has finished. NULL stands for the payload."""
 
 MAX_TRY_TEXT = 1_000
 """The length to which the texts of an error are cut in a task's history."""
@@ -124,6 +130,25 @@ class Queue(NamedTuple):
         return route_text(self.route, is_whole=True)
 
 
+class Lane(NamedTuple):
+    """The tasks of one queue that wait for the same stage. A dispatcher claims each lane's tasks in order.
+
+    `is_split` means that an earlier stage has split the tasks' messages, so that each task has several payloads.
+    """
+
+    key: str
+    stage: int = 0
+    is_split: int = 0
+
+    @property
+    def queue(self) -> Queue:
+        return parse_queue(self.key)
+
+    @property
+    def target(self) -> Stage:
+        return parse_queue(self.key).route[self.stage]
+
+
 def queue_for(route: RouteText, priority: int) -> Queue:
     """Return the queue for a route. Raises BadRequest if the route is invalid."""
     stages = parse_route(route)
@@ -159,6 +184,11 @@ def encode_try(at: float, instance: str, error: PalmError, started_at: float | N
 def decode_tries(history: str) -> tuple[TaskTry, ...]:
     entries = map(json.loads, history.splitlines())
     return tuple(TaskTry(at, instance, _error_from(fields), *rest[:1]) for at, instance, fields, *rest in entries)
+
+
+def key_text(key: str) -> str:
+    name = key.removeprefix(SCHEDULE_KEY)
+    return f"the key {key!r}" if name == key else f"the turn of schedule {name!r}"
 
 
 def route_pattern(target: str) -> str:

@@ -19,9 +19,9 @@ from palm.journal.subscriptions import channel_id
 from palm.payloads.codecs import form_of_value
 from palm.ports.journal import Dialect
 from palm.tasks.names import is_django_route, task_name
-from palm.tasks.notices import CHECK, DUE, READY, queue_tag, work_channel
+from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
 from palm.tasks.records import Queue, queue_for
-from palm.tasks.states import IS_FINISHED
+from palm.tasks.states import IS_PAST_KEEP
 from palm.wire.metadata import encode_metadata
 
 KEEP_S = 7 * 86_400.0
@@ -45,7 +45,7 @@ Statement = tuple[str, Sequence[Sequence[Any]]]
 
 MAX_AFTER = 100_000
 
-_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_FINISHED} AND due_at <= ?"
+_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_PAST_KEEP}"
 
 
 class HasId(Protocol):
@@ -130,7 +130,7 @@ class Request(NamedTuple):
             notice = f"{CHECK} #"
         else:
             columns["due_at"] = due_at
-            notice = f"{DUE} {due_at}" if is_delayed else f"{READY} # {queue_tag(queue.key)}"
+            notice = f"{DUE} {due_at}" if is_delayed else f"{READY} # {lane_tag(queue.key)}"
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids, reused, values = [], [], [*columns.values()]

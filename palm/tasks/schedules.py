@@ -19,8 +19,8 @@ from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
 from palm.tasks.names import IS_DJANGO, task_name
-from palm.tasks.notices import work_channel
-from palm.tasks.records import parse_queue
+from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
 from palm.tasks.table import insert
 from palm.tasks.transaction import TaskTransaction
@@ -45,6 +45,15 @@ release 0.3.0, which would fire it regardless.
 _OF_SERVER = "namespace = ? AND server IN (?, ?)"
 _IS_FIRED_HERE = f"{_OF_SERVER} AND (declaration = '' OR LENGTH(REPLACE(?, declaration, '')) < ?)"
 """Also requires that a declared schedule is in a dispatcher's `Declarations.text`. It takes the text and its length."""
+
+_IS_BUSY = " UNION ALL ".join(
+    f"SELECT 1 FROM palm_tasks WHERE namespace = ? AND {condition}"
+    for condition in (
+        "key = ? AND finished_at IS NULL",
+        "key = ? AND key_holder IS NOT NULL",
+        "id = ? AND finished_at IS NULL",  # release 0.4.0 gives a schedule's tasks no key
+    )
+)
 
 _STAGE = re.compile(r"([\w-]+)\.([\w-]+)")
 
@@ -202,12 +211,14 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str = "") 
             log.error("cannot enqueue the task of schedule %r: %s", name, error)
             next_at = now + RETRY_DELAY_S
         else:
-            unfinished = "SELECT 1 FROM palm_tasks WHERE namespace = ? AND id = ? AND finished_at IS NULL"
-            if stored_server == server or not tx.execute(unfinished, [namespace, last_task or ""]):
+            key = None if stored_server == server else SCHEDULE_KEY + name
+            if key is None or not tx.execute(_IS_BUSY, [namespace, key, namespace, key, namespace, last_task or ""]):
                 last_task = _task_id(name, due_at)
-                request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
+                request = Request(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
                 insert(tx.raw, tx.dialect, namespace, request, [NewTask(last_task, form, payload)])
-                tx.notices.append((server, ""))  # in case this dispatcher gets no notifications
+                tx.notices.append(
+                    (server, f"{CHECK} 0" if key else "")
+                )  # in case this dispatcher gets no notifications
         sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
         tx.execute(sql, [next_at, last_task, namespace, name])
 

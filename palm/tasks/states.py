@@ -30,6 +30,15 @@ FINAL_STATES = tuple(name for name, state in STATES.items() if state.is_final)
 IS_FINISHED = f"state IN {FINAL_STATES}"
 """The SQL condition for a finished task."""
 
+IS_NOT_NEEDED = (
+    "NOT EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent = palm_tasks.number "
+    "AND (SELECT finished_at FROM palm_tasks AS child WHERE child.number = edge.task) IS NULL)"
+)
+"""The SQL condition for a task that no unfinished task has in its `after=`."""
+
+IS_PAST_KEEP = f"({IS_FINISHED} AND due_at <= ? AND {IS_NOT_NEEDED})"
+"""The SQL condition for a task that counts as deleted. Its parameter is the current time."""
+
 
 def state_named(stored: str) -> StoredState:
     """Look up a stored state. A task in a state of a later release counts as waiting, and is never claimed."""

@@ -6,8 +6,7 @@ import json
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any, Collection, NamedTuple, Sequence
 
 import msgspec
@@ -22,16 +21,19 @@ from palm.tasks.names import IS_DJANGO
 from palm.tasks.notices import CANCELLED, CHECK, work_channel
 from palm.tasks.records import (
     MISSING_FUNCTION_WAIT_S,
+    NOWHERE,
+    SCHEDULE_KEY,
     TaskInfo,
     TaskTry,
     decode_error,
     decode_tries,
     function_pattern,
+    key_text,
     parse_queue,
     route_pattern,
 )
 from palm.tasks.requests import FOREVER_S, NewTask, Request
-from palm.tasks.states import IS_FINISHED, STATES, state_named
+from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 
 DISPATCHER_TIMEOUT_S = 10.0
@@ -40,11 +42,14 @@ DISPATCHER_TIMEOUT_S = 10.0
 MAX_GROUPED_TASKS = 10_000
 """How many of the latest failed tasks are grouped by their errors."""
 
+MAX_SETTLE_ROUNDS = 100
+"""How far a client follows a chain of dependents that fail one after another."""
+
 _INFO = (
     "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error, history, dispatcher, "
     "key, start_by, is_blocked, name"
 )
-_NOT_EXPIRED = f"NOT ({IS_FINISHED} AND due_at <= ?)"
+_NOT_EXPIRED = f"NOT {IS_PAST_KEEP}"
 _ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
 """The SQL condition that a task's route includes the function of a `function_pattern`, or that it has this name."""
 
@@ -95,6 +100,24 @@ class ErrorGroup(NamedTuple):
     latest: str
 
 
+class OverdueTask(NamedTuple):
+    """A task that has timed out or was cancelled, but whose function has not returned. `id` is "" if it was deleted."""
+
+    id: str
+    route: str
+    key: str | None
+    instance: str
+    running_s: float
+
+    def __str__(self) -> str:
+        task = f"task {self.id!r}" if self.id else "a deleted task"
+        holds = "" if self.key is None else f", and holds {key_text(self.key)}"
+        return (
+            f"{task} for {self.route} has timed out or was cancelled, but its function is still running on "
+            f"{self.instance} after {duration_text(max(0, round(self.running_s)))}{holds}"
+        )
+
+
 class TaskTable:
     """The tasks of one namespace. Every method blocks, and raises JournalError if the journal fails."""
 
@@ -107,17 +130,18 @@ class TaskTable:
         if request.after_ids is None:
             with self.journal.transaction() as raw:
                 return insert(raw, self.journal.dialect, self.namespace, request, tasks)
-        with self._locked_transaction() as tx:
+        with self._transaction() as tx:
             # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
             [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
             ids = insert(tx.raw, tx.dialect, tx.namespace, request, tasks)
             sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
             wanted = set(ids)
             added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
-            blocking.advance(tx, added)
-            if (missing := blocking.missing_parent(tx, added)) is not None:
+            if added and (missing := blocking.missing_parent(tx, min(added))) is not None:
                 raise self._no_such_task(missing)
-            return ids
+            blocking.advance(tx, added)
+        self._settle(added)
+        return ids
 
     def info(self, id: str) -> TaskInfo:
         return _info(self._read(id, "number")[1:])
@@ -139,8 +163,9 @@ class TaskTable:
         columns = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END, {columns}, {_INFO}"
         row = self._look_up(id, columns)
         if row[0] is not None and row[0] <= time.time():
-            with self._locked_transaction() as tx:
-                blocking.expire(tx, [row[1]])
+            with self._transaction() as tx:
+                expired = blocking.expire(tx, [row[1]])
+            self._settle(expired)
             row = self._look_up(id, columns)
         return row[1:]
 
@@ -149,8 +174,7 @@ class TaskTable:
 
     def cancel(self, id: str) -> bool:
         """Cancel the task with this id. Returns False if the task had already finished."""
-        with self._locked_transaction() as tx:
-            return _cancel(tx, self._find(tx.raw, id, "number")) > 0
+        return self._cancel(self._look_up(id, "number")) > 0
 
     def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> int:
         """Cancel the unfinished tasks that match, as in `latest`, and return how many were cancelled.
@@ -162,35 +186,72 @@ class TaskTable:
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
         numbers, count = self._numbers(states, server, function)[::-1], 0
         for start in range(0, len(numbers), MAX_SWEEP_TASKS):
-            with self._locked_transaction() as tx:
-                count += _cancel(tx, numbers[start : start + MAX_SWEEP_TASKS], states)
+            count += self._cancel(numbers[start : start + MAX_SWEEP_TASKS], states)
         return count
 
-    def replay(self, id: str) -> None:
-        """Queue a failed task again. Raises BadRequest if the task has not failed."""
-        with self._locked_transaction() as tx:
-            number, state = self._find(tx.raw, id, "number, state")
+    def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES) -> int:
+        with self._transaction() as tx:
+            # The update locks the rows, so that none of them finishes or starts in the meantime.
+            rows = tx.for_tasks(
+                f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
+                "RETURNING number, id, server, state, is_watched",
+                numbers,
+            )
+            rows = [row for row in rows if row[3] in states or row[3] not in STATES]
+            tx.fail({number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows})
+            for server in sorted({server for _, _, server, state, _ in rows if state == "running"}):
+                tx.notify(server, CANCELLED)
+        self._settle([number for number, *_, is_watched in rows if is_watched])
+        return len(rows)
+
+    def replay(self, id: str, routes: Collection[Route] | None = None) -> None:
+        """Queue a failed task again, along with the tasks that failed because of it. If `routes` is given, those with
+        another route stay failed. Raises BadRequest if the task has not failed, or cannot be replayed.
+        """
+        with self._transaction() as tx:
+            number, state, replay_from = self._find(tx.raw, id, "number, state, replay_from")
             if (public := state_named(state).public) != "failed":
                 raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
-            blocking.replay(tx, [number])
+            if replay_from == NOWHERE:
+                raise BadRequest(
+                    f"task {id!r} cannot be replayed, because an at_most_once stage would run again, and its route "
+                    "cannot be resumed after that stage: enqueue the remaining work as a new task"
+                )
+            replayed = blocking.replay(tx, [number], routes)
+        self._settle(replayed)
+
+    def routes_of_replay(self, id: str) -> set[Route]:
+        """Return the routes of the tasks that `replay` would queue."""
+        with self._transaction() as tx:
+            number, queue = self._find(tx.raw, id, "number, queue")
+            routes, found, seen = {parse_queue(queue).route}, {number}, {number}
+            while dependents := blocking.failed_dependents(tx, found):
+                routes.update(dependents.values())
+                found = dependents.keys() - seen
+                seen |= found
+        return routes
 
     def replay_failed(self, server: str | None = None, function: str = "") -> int:
-        """Queue the failed tasks that match again, except cancelled ones, and return how many there were."""
-        numbers = self._numbers(["failed"], server, function)
+        """Queue the failed tasks that match again, except cancelled ones and those that `replay` refuses. Returns how
+        many there were.
+        """
+        numbers = self._numbers(["failed"], server, function, blocking.CAN_BE_REPLAYED)
         for start in range(0, len(numbers), MAX_SWEEP_TASKS):
-            with self._locked_transaction() as tx:
-                blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
+            with self._transaction() as tx:
+                replayed = blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
+            self._settle(replayed)
         return len(numbers)
 
     def delete(self, id: str) -> None:
         """Delete a task, which also cancels it."""
-        with self._locked_transaction() as tx:
-            number, server, is_watched = self._find(tx.raw, id, "number, server, is_watched")
+        with self._transaction() as tx:
+            number, server = self._find(tx.raw, id, "number, server")
             tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
-            if is_watched:  # the trigger `palm_guard_delete` has kept the row
-                blocking.advance(tx, [number])
+            # The trigger `palm_guard_delete` keeps the row of a watched task.
+            watched = first_column(tx.execute("SELECT number FROM palm_tasks WHERE number = ?", [number]))
             tx.notify_finished([number])
             tx.notify(server, CANCELLED)
+        self._settle(watched)
 
     def pause(self, target: str = "") -> None:
         """Stop starting the tasks whose route includes `target`: a server, a `server.function`, or "" for all tasks."""
@@ -267,18 +328,25 @@ class TaskTable:
             groups[key] = group._replace(tasks=group.tasks + 1)
         return sorted(groups.values(), key=lambda group: -group.tasks)
 
-    def _numbers(self, states: Sequence[str], server: str | None, function: str) -> list[int]:
+    def _numbers(self, states: Sequence[str], server: str | None, function: str, also: str = "TRUE") -> list[int]:
         with self.journal.transaction(read_only=True) as tx:
             where, values = self._filter(tx, states, server, function)
-            return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where}", values)))
+            return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} AND {also}", values)))
 
     def _filter(
         self, tx: Transaction, states: Sequence[str], server: str | None, function: str
     ) -> tuple[str, list[Any]]:
-        servers = [server] if server else self._servers(tx) or [""]
+        servers = [server, *later_servers(tx, self.namespace, server)] if server else self._servers(tx) or [""]
         where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
-        values = [self.namespace, *servers, *states, function_pattern(function), function, time.time()]
-        return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", values
+        values: list[Any] = [self.namespace, *servers, *states]
+        if server:
+            where, values = f"{where} AND COALESCE(first_server, server) = ?", [*values, server]
+        return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", [
+            *values,
+            function_pattern(function),
+            function,
+            time.time(),
+        ]
 
     def backlogs(self) -> list[Backlog]:
         """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
@@ -314,6 +382,20 @@ class TaskTable:
                 counts[state_named(state).public] += count
         return groups
 
+    def overdue(self) -> list[OverdueTask]:
+        """List the tasks whose functions are still running after a timeout or a cancellation, oldest first."""
+        with self.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT id, queue, key, holder, started_at FROM palm_tasks WHERE namespace = ? AND holder IS NOT NULL "
+                "AND state <> 'running' AND holder IN (SELECT id FROM palm_dispatchers WHERE exits_at IS NULL)",
+                [self.namespace],
+            )
+        found = [
+            OverdueTask("" if id.startswith("\t") else id, parse_queue(queue).text, key, holder, time.time() - since)
+            for id, queue, key, holder, since in rows
+        ]
+        return sorted(found, key=lambda task: -task.running_s)
+
     def has_dispatcher(self, server: str) -> bool:
         with self.journal.transaction(read_only=True) as tx:
             return self._dispatchers(tx)[server] > 0
@@ -340,7 +422,7 @@ class TaskTable:
 
     def explain(self, info: TaskInfo) -> str:
         """Explain why an unfinished task has no result yet."""
-        server, now = server_of(info), time.time()
+        [server], now = self._look_up(info.id, "server"), time.time()
         if not self.has_dispatcher(server):
             return self.no_dispatcher_message(server)
         if info.due_at is not None and info.due_at > now:
@@ -367,14 +449,17 @@ class TaskTable:
 
     def _why_held(self, info: TaskInfo) -> str:
         with self.journal.transaction(read_only=True) as tx:
-            number, queue = self._find(tx, info.id, "number, queue")
+            number, queue, key, holder = self._find(tx, info.id, "number, queue, key, holder")
             [(count, first)] = tx.execute(
                 "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
             )
-        if info.is_blocked and (count or info.key is None):
+        if info.is_blocked and (count or key is None):
             return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
+        if holder is not None:
+            return f"it is waiting for its earlier run on {holder} to return"
         if info.is_blocked:
-            return f"it is waiting for an earlier task with the key {info.key!r}"
+            stuck = [str(held) for held in self.overdue() if held.key == key]
+            return "; ".join([f"it is waiting for an earlier task with {key_text(key)}", *stuck])
         for target in self.paused():
             if route_pattern(target) in queue or target == info.name:
                 return paused_message(target)
@@ -387,11 +472,15 @@ class TaskTable:
             f"`palm run FILE --journal {self.journal.url}{namespace}`"
         )
 
-    @contextmanager
-    def _locked_transaction(self) -> Iterator[TaskTransaction]:
-        with task_transaction(self.journal, self.namespace) as tx:
-            tx.lock_namespace()
-            yield tx
+    def _transaction(self) -> AbstractContextManager[TaskTransaction]:
+        return task_transaction(self.journal, self.namespace)
+
+    def _settle(self, numbers: Collection[int]) -> None:
+        """Unblock or fail the tasks that wait for these, and so on. Dispatchers finish whatever is left."""
+        for _ in range(MAX_SETTLE_ROUNDS):
+            before, numbers = set(numbers), blocking.settle(self._transaction, numbers)
+            if numbers == before:
+                break
 
     def _look_up(self, id: str, columns: str) -> Row:
         with self.journal.transaction(read_only=True) as tx:
@@ -444,19 +533,15 @@ def insert(tx: Transaction, dialect: Dialect, namespace: str, request: Request, 
     return ids
 
 
-def _cancel(tx: TaskTransaction, numbers: Collection[int], states: Collection[str] = STATES) -> int:
-    # The update locks the rows, so that none of them finishes or starts in the meantime.
-    rows = tx.for_tasks(
-        f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
-        "RETURNING number, id, server, state, is_watched",
-        numbers,
-    )
-    rows = [row for row in rows if row[3] in states or row[3] not in STATES]
-    tx.fail({number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows})
-    blocking.advance(tx, [number for number, *_, is_watched in rows if is_watched])
-    for server in sorted({server for _, _, server, state, _ in rows if state == "running"}):
-        tx.notify(server, CANCELLED)
-    return len(rows)
+def later_servers(tx: Transaction, namespace: str, server: str) -> list[str]:
+    """List the other servers that have tasks whose routes begin at `server`. This costs one index lookup for each."""
+    servers = [""]
+    while rows := tx.execute(
+        "SELECT server FROM palm_tasks WHERE namespace = ? AND first_server = ? AND server > ? ORDER BY server LIMIT 1",
+        [namespace, server, servers[-1]],
+    ):
+        servers.append(rows[0][0])
+    return servers[1:]
 
 
 def paused_message(target: str) -> str:
@@ -510,7 +595,7 @@ def _info(row: Sequence[Any]) -> TaskInfo:
         attempts=attempts,
         error=None if error is None else decode_error(error),
         tries=(*decode_tries(history), *success),
-        key=task_key,
+        key=None if task_key is None or task_key.startswith(SCHEDULE_KEY) else task_key,
         start_by=start_by,
         is_blocked=bool(is_blocked) and finished_at is None,
         name=name,

@@ -10,11 +10,18 @@ from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
 from palm.ports.journal import Dialect, Journal, Row, Transaction
-from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, queue_tag, work_channel
-from palm.tasks.records import encode_error
+from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, lane_tag, work_channel
+from palm.tasks.records import Lane, encode_error
 
 MAX_SWEEP_TASKS = 2_000
 """The maximum number of tasks that one statement of a background or bulk operation selects."""
+
+WAITING = "number, server, state, due_at, queue, resume_stage, CASE WHEN resume_stage > 0 THEN is_split ELSE 0 END"
+
+GO_HOME = "server = COALESCE(first_server, server), first_server = NULL"
+"""The SQL assignments that return a task from the server of a later stage to the first server of its route."""
+
+FAIL = f"state = ?, error = ?, finished_at = ?, due_at = ? + keep_s, {GO_HOME}"
 
 _PREFER_INDEXES = (
     "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
@@ -39,71 +46,78 @@ class TaskTransaction:
         self.now = time.time()
         self.notices: list[tuple[str, str]] = []
         self._unsent: list[tuple[str, str]] = []
-        self._prefers_indexes = False
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
 
     def for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> list[Row]:
         """Run `sql` for the tasks with the given row numbers.
 
-        The marker `{numbers}` in `sql` is replaced by a test for those numbers, as in `WHERE number {numbers}`. The
-        test takes the last parameter, so the marker must come after every `?` in `sql`.
+        Each marker `{numbers}` in `sql` is replaced by a test for those numbers, as in `WHERE number {numbers}`. The
+        tests take the last parameters, so the markers must come after every `?` in `sql`.
         """
-        if not numbers:
-            return []
+        return self.execute(*self._with_numbers(sql, numbers, values)) if numbers else []
+
+    def defer_for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> None:
+        """Like `for_tasks`, but through `Transaction.defer`."""
+        self.raw.defer(*self._with_numbers(sql, numbers, values))
+
+    def _with_numbers(self, sql: str, numbers: Collection[int], values: Sequence[object]) -> tuple[str, list[object]]:
         listed = ",".join(map(str, sorted(numbers)))
         if self.dialect == "sqlite":
-            return self.execute(sql.format(numbers="IN (SELECT value FROM json_each(?))"), [*values, f"[{listed}]"])
-        return self.execute(sql.format(numbers="= ANY(CAST(? AS BIGINT[]))"), [*values, f"{{{listed}}}"])
+            test, listed = "IN (SELECT value FROM json_each(?))", f"[{listed}]"
+        else:
+            test, listed = "= ANY(CAST(? AS BIGINT[]))", f"{{{listed}}}"
+        return sql.replace("{numbers}", test), [*values, *[listed] * sql.count("{numbers}")]
 
     def prefer_indexes(self) -> None:
         """Make PostgreSQL use indexes. The statistics of a queue are always out of date, and a plan that trusts them
         can read every row.
         """
-        if self.dialect == "postgresql" and not self._prefers_indexes:
-            self._prefers_indexes = True
-            self.raw.executemany(_PREFER_INDEXES, [()])
-
-    def lock_namespace(self) -> None:
-        """Wait for the other transactions that block or unblock tasks. Call this before changing any row."""
-        self.prefer_indexes()
         if self.dialect == "postgresql":
-            self.execute("SELECT pg_advisory_xact_lock(?)", [crc32(self.namespace.encode()) + (1 << 40)])
+            self.raw.defer(_PREFER_INDEXES)
+
+    def defer_namespace_lock(self) -> None:
+        """Make the statements that are deferred next wait for other transactions that block or unblock tasks.
+
+        Only deferred statements may follow. Otherwise a frozen process could hold up the whole namespace.
+        """
+        if self.dialect == "postgresql":
+            self.raw.defer("SELECT pg_advisory_xact_lock(?)", [crc32(self.namespace.encode()) + (1 << 40)])
 
     def fail(self, errors: Mapping[int, PalmError]) -> None:
         """End each of the tasks with its error, unless it has finished. The keys are row numbers."""
         if errors:
             self.raw.executemany(
-                "UPDATE palm_tasks SET state = ?, error = ?, finished_at = ?, due_at = ? + keep_s "
-                "WHERE number = ? AND finished_at IS NULL",
-                [
-                    (final_state(error), encode_error(error), self.now, self.now, number)
-                    for number, error in sorted(errors.items())
-                ],
+                f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL",
+                [(*self.failure_values(error), number) for number, error in sorted(errors.items())],
             )
             self.notify_finished(errors)
+
+    def failure_values(self, error: PalmError) -> tuple[object, ...]:
+        """Return the parameters of `FAIL`."""
+        return "cancelled" if isinstance(error, JobCancelled) else "failed", encode_error(error), self.now, self.now
 
     def update_waiting(self, changes: str, numbers: Collection[int], *values: object, where: str = "TRUE") -> list[int]:
         """Apply the SQL assignments `changes`, which make tasks ready or delayed, and notify their dispatchers. Returns
         the numbers of the tasks that matched `where`.
         """
-        rows = self.for_tasks(
-            f"UPDATE palm_tasks SET {changes} WHERE {where} AND number {{numbers}} "
-            "RETURNING number, server, queue, state, due_at",
-            numbers,
-            *values,
-        )
-        first: dict[tuple[str, str], int] = {}
+        sql = f"UPDATE palm_tasks SET {changes} WHERE {where} AND number {{numbers}} RETURNING {WAITING}"
+        rows = self.for_tasks(sql, numbers, *values)
+        self.notify_waiting(rows)
+        return first_column(rows)
+
+    def notify_waiting(self, rows: Sequence[Row]) -> None:
+        """Tell the dispatchers about those of the tasks that are ready or delayed. `rows` has the columns `WAITING`."""
+        first: dict[tuple[str, Lane], int] = {}
         due: dict[str, float] = {}
-        for number, server, queue, state, due_at in sorted(rows):
+        for number, server, state, due_at, *lane in sorted(rows):
             if state == "ready":
-                first.setdefault((server, queue), number)
+                first.setdefault((server, Lane(*lane)), number)
             elif state == "scheduled" and due_at is not None:
                 due[server] = min(due_at, due.get(server, inf))
-        for (server, queue), number in first.items():
-            self.notify(server, f"{READY} {number} {queue_tag(queue)}")
+        for (server, ready_lane), number in first.items():
+            self.notify(server, f"{READY} {number} {lane_tag(*ready_lane)}")
         for server, due_at in due.items():
             self.notify(server, f"{DUE} {due_at!r}")
-        return [row[0] for row in rows]
 
     def notify(self, server: str, text: str = "") -> None:
         self.notices.append((server, text))
@@ -122,12 +136,9 @@ class TaskTransaction:
 def task_transaction(journal: Journal, namespace: str) -> Iterator[TaskTransaction]:
     with journal.transaction() as tx:
         tasks = TaskTransaction(tx, journal.dialect, namespace)
+        tasks.prefer_indexes()
         yield tasks
         tasks.send_notifications()
-
-
-def final_state(error: PalmError) -> str:
-    return "cancelled" if isinstance(error, JobCancelled) else "failed"
 
 
 def first_column(rows: Sequence[Row]) -> list[int]:

@@ -58,6 +58,10 @@ class Metadata(NamedTuple):
     """Together with the ID, identifies a task's row or a named job's record, whichever client sends it."""
     stored_stages: int = 0
     """How many of the route's first stages leave their retries to a task's dispatcher."""
+    first_stage: int = 0
+    """For a task that is sent from the middle of its route, the index of that stage."""
+    part: int | None = None
+    """For a task that was split before `first_stage`, the position of this part. The ID already includes it."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -95,10 +99,18 @@ def encode_metadata(
 
 
 def encode_task_metadata(
-    *, id: str = "", origin: str = "", stored_stages: int = 0, start_by: float | None = None
+    *,
+    id: str = "",
+    origin: str = "",
+    stored_stages: int = 0,
+    start_by: float | None = None,
+    first_stage: int = 0,
+    part: int | None = None,
 ) -> bytes:
     """Encode the metadata that a dispatcher adds to a task or to its job. See `Metadata` and `start_by_in`."""
-    return MetadataMessage(id=id, origin=origin, stored_stages=stored_stages, start_by=start_by).SerializeToString()
+    return MetadataMessage(
+        id=id, origin=origin, stored_stages=stored_stages, start_by=start_by, first_stage=first_stage, part=part
+    ).SerializeToString()
 
 
 def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> bytes:
@@ -166,6 +178,8 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.record,
         message.origin,
         message.stored_stages,
+        message.first_stage,
+        message.part if message.HasField("part") else None,
     )
 
 

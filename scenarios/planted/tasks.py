@@ -15,9 +15,9 @@ BUGS = (
     ),
     Planted(
         "task-claimed-by-a-commit-without-a-reply",
-        "tasks.claims:Claims.requeue",
+        "tasks.dispatcher:Dispatcher._end_unknown_claims",
         prepend("return"),
-        "a dispatcher that got no reply to its commit never sends the tasks that the commit claimed",
+        "a dispatcher that got no reply to its commit never starts the tasks that the commit claimed",
         {"durable/tasks": "program"},
     ),
 )

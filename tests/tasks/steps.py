@@ -38,11 +38,6 @@ def on_table(client: palm.Client, method, *arguments):
     return client._palm_run_steps(partial(tasks.run, partial(method, tasks.table, *arguments)))
 
 
-def dispatcher_counts(sim, route: str):
-    """Return the message counts that the first instance's dispatcher reports for a route."""
-    return sim.instance("steps[0]").context.dispatcher._core.engine.tally.by_route()[route]
-
-
 class Steps(palm.RegisteredServer):
     async def run(self, seconds: float) -> float:
         index, span = len(SPANS), Span(self.message.id, now(), None)

@@ -99,12 +99,12 @@ def test_calls_overtake_a_backlog_of_tasks(sim: Simulation) -> None:
         assert sim.now - before < 0.08
 
 
-def test_long_task_is_not_mistaken_for_a_nested_call_of_its_server(sim: Simulation) -> None:
+@pytest.mark.parametrize("route", ["mail.nap", ["mail.words", "mail.nap"]])
+def test_long_task_is_not_listed_as_a_job_that_an_operator_could_cancel(sim: Simulation, route) -> None:
     client = sim.client()
-    client.enqueue("mail.nap", 60)
+    task = client.enqueue(route, b"60 60" if isinstance(route, list) else 60)
     sim.run(10)
-    [job] = client.running_jobs()
-    assert job.job.route == "mail.nap" and "nested" not in job.explanation
+    assert task.state == "running" and client.running_jobs() == []
 
 
 def test_work_of_a_dispatcher_does_not_grow_with_the_number_of_stored_tasks(sim: Simulation) -> None:

@@ -12,8 +12,7 @@ import palm
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
-from palm.wire.client_record import RouteCounts
-from tests.tasks.steps import BROKEN, SPANS, Steps, dispatcher_counts, on_table, started
+from tests.tasks.steps import BROKEN, SPANS, Steps, on_table, started
 
 
 @pytest.fixture
@@ -26,8 +25,8 @@ def test_task_that_has_not_started_in_time_fails(sim: Simulation) -> None:
     client.enqueue("steps.block", 20)
     sim.run(1)
     late = [
-        client.enqueue("steps.block", 0, expires=5),  # in the journal
-        client.enqueue("steps.note", 0, expires=5),  # claimed, but the instance's thread is busy
+        client.enqueue("steps.block", 0, expires=5),
+        client.enqueue("steps.note", 0, expires=5),
         client.enqueue("steps.run", 0, expires=5, delay=60),
         client.enqueue("nobody.home", expires=5),
     ]
@@ -99,10 +98,9 @@ def test_cancelled_task_with_a_key_that_waits_for_a_thread_does_not_start(sim: S
     sim.run(1)
     first, second = client.enqueue_many("steps.note", [0, 0], ids=["a", "b"], key="k")
     sim.run(1)
-    assert first.state == "running" and first.cancel()
+    assert first.state == "waiting" and first.cancel()
     second.result()
     assert started() == ["b"]
-    assert dispatcher_counts(sim, "steps.note") == RouteCounts(succeeded=1, cancelled=1)
 
 
 def test_replayed_task_waits_for_its_key(sim: Simulation) -> None:

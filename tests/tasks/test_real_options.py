@@ -16,9 +16,8 @@ import palm
 from palm.cli.main import main
 from palm.journal.urls import open_journal
 from palm.tasks.claims import Claims
-from palm.tasks.queue_sender import Capacity
-from palm.tasks.ready_queues import ReadyQueues
-from palm.tasks.records import queue_for
+from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.records import Lane, queue_for
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import task_transaction
 from tests.released.test_together import released
@@ -164,17 +163,15 @@ def test_role_without_ddl_rights_can_use_every_option(postgres_url: str, tmp_pat
 
 
 def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
-    queue = queue_for("mail.send", 0).key
-    queues = ReadyQueues(Claims("palm", "mail", "dispatcher"), ())
+    lane = Lane(queue_for("mail.send", 0).key)
+    lanes = ReadyLanes(Claims("palm", "mail", "dispatcher"))
     read = "SELECT pg_stat_get_xact_tuples_returned('palm_tasks_ready'::regclass)"
 
     def claim() -> tuple[int, int]:
         """Return how many tasks were claimed, and how many index entries were read for that."""
         with task_transaction(opened, "palm") as tx:
-            tx.prefer_indexes()
             [(before,)] = tx.execute(read)
-            claimed, _ = queues.claim(tx, {queue: Capacity(1_000, 1_000)})
-            return len(claimed[queue]), tx.execute(read)[0][0] - before
+            return len(lanes.claim(tx, lane, 1_000)), tx.execute(read)[0][0] - before
 
     with (
         palm.Client(journal=postgres_url) as client,
@@ -184,8 +181,8 @@ def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
         client.enqueue_many("mail.send", [b""] * 500)
         report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT COUNT(*) FROM palm_tasks")
         with task_transaction(opened, "palm") as tx:
-            queues.scan(tx)
+            lanes.scan(tx)
         assert claim() == (500, 500)
         client.enqueue("mail.send")
-        queues.poll()
+        lanes.poll()
         assert claim() == (1, 1)

@@ -12,8 +12,7 @@ import palm
 from palm.errors import BadRequest
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
-from palm.wire.client_record import RouteCounts
-from tests.tasks.steps import BROKEN, SPANS, Steps, dispatcher_counts, on_table, started
+from tests.tasks.steps import BROKEN, SPANS, Steps, on_table, started
 
 
 def gaps() -> list[float]:
@@ -92,8 +91,7 @@ def test_stored_retry_is_not_counted_as_a_failure(steps_sim: Simulation) -> None
     client = steps_sim.client()
     client.enqueue("steps.retry", 0, id="a").result()
     serving = steps_sim.instance("steps[0]").serving
-    assert len(SPANS) == 2 and serving.node.counters.failed == 0
-    assert dispatcher_counts(steps_sim, "steps.retry") == RouteCounts(succeeded=1, redelivered=1)
+    assert len(SPANS) == 2 and (serving.node.counters.handled, serving.node.counters.failed) == (2, 0)
 
 
 def test_invalid_delays_are_refused() -> None:

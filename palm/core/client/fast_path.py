@@ -77,7 +77,7 @@ class ClientFastPath:
         self._continue_job = continue_job
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        if type(event) is Offered and event.retried is None:
+        if type(event) is Offered and not event.tries:
             return self._send(event, now) if len(event.payloads) == 1 and not event.withheld else None
         if type(event) is BatchReceived:
             return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None

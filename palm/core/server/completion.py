@@ -64,12 +64,6 @@ class Completion:
         if statuses is None:
             accepted = self.free_capacity(event.invoke_id, count, now, count)
         else:
-            if cancelled := self._in_flight[event.invoke_id].cancelled_tasks:
-                # A message that ends as CANCELLED is handed back, and the dispatcher's client would send it again.
-                statuses = [
-                    Status.EXPIRED if status == Status.CANCELLED and int(item) in cancelled else status
-                    for item, status in zip(sequences, statuses, strict=True)
-                ]
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             stored = failed and sum(isinstance(one, Failure) and one.retry is not None for one in payloads)

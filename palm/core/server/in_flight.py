@@ -34,8 +34,6 @@ class AcceptedBatch(Struct):
     """The counter of finished messages. The count is reported to the sender, so that the sender knows when to send
     more. The counter is None if the sender needs no reports of finished messages.
     """
-    cancelled_tasks: frozenset[int] = frozenset()
-    """The sequence numbers of all `TasksCancelled` events of the batch's job since the batch was accepted."""
 
 
 def unreserved_capacity(limit: int) -> int:

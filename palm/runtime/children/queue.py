@@ -284,6 +284,9 @@ class ChildQueue:
 
     def _without_unwanted(self, group: MessageGroup) -> MessageGroup:
         invocation, indices = group.invocation, group.indices
+        if self.outcomes.has_passed(invocation.effect.batch.header.start_by):
+            self.reporter.finish_soon(invocation, indices, [Status.CANCELLED] * len(indices))
+            return group.with_indices(())
         if invocation.abandoned:
             cancelled = [index for index in indices if index in invocation.abandoned]
             self.reporter.finish_soon(invocation, cancelled, [Status.CANCELLED] * len(cancelled))
@@ -318,6 +321,8 @@ class ChildBatch:
         """The timed-out messages that are waiting to be retried. The retry starts once the child process that ran them
         has been killed and has exited.
         """
+        self._overdue: list[MessageGroup] = []
+        """The messages whose timeout has been reported."""
 
     @property
     def messages(self) -> list[ChildMessages]:
@@ -346,6 +351,8 @@ class ChildBatch:
             if self.options.retries_timeouts:
                 self._timed_out.append((group, [Raised(failure) for failure in failures]))
             else:
+                self._overdue.append(group)
+                queue.reporter.on_overdue(invocation.effect, group.indices, True)
                 queue.reporter.finish_soon(invocation, group.indices, failures)
         self._unfinished.clear()
         kill()
@@ -411,6 +418,8 @@ class ChildBatch:
         if self._timer is not None:
             self._timer.cancel()
         assert cause or not self._unfinished, "a live child has reported all its outcomes"
+        for group in self._overdue:
+            self._queue.reporter.on_overdue(group.invocation.effect, group.indices, False)
         for group, outcomes in self._timed_out:
             self._report(group, outcomes)
         for group in reversed(self._unfinished):  # the messages of the call that was running

@@ -40,7 +40,6 @@ class Tally:
         """In a server's own client, each function that has made a nested call, with the stage that it called."""
         self._jobs = jobs
         self._ledger_of = ledger_of
-        self._corrections: dict[int, RouteCounts] = {}
         self._closed: dict[str, RouteCounts] = {}
         """For each route, the message counts of closed jobs, plus the counts of messages that belong to no job. Every
         route that is counted separately has an entry here, even while its counts are zero.
@@ -57,11 +56,6 @@ class Tally:
         self.queues.pop(number, None)
         if (job := self._jobs.get(number)) is not None:
             self.add(job.full_route, self.counts_of(number))
-        self._corrections.pop(number, None)
-
-    def correct(self, number: int, change: RouteCounts) -> None:
-        """Add `change` to a job's counts, to count an outcome that has just arrived as another kind."""
-        self._corrections[number] = self._corrections.get(number, RouteCounts()).plus(change)
 
     def add(self, route: Route, counts: RouteCounts) -> None:
         """Add message outcomes to a route's totals.
@@ -96,7 +90,7 @@ class Tally:
             cancelled=ledger.cancelled,
             redelivered=job.counts.retries,
             rejected=job.counts.overloaded,
-        ).plus(self._corrections.get(number, RouteCounts()))
+        )
 
     def backlog(self) -> tuple[int, dict[str, int]]:
         """Count the messages that are waiting in this client. Returns the total, and a count for each server on the

@@ -38,6 +38,11 @@ class Rights:
         self._warn = warn
         self._callers = {name: (*callers, server) for name, callers in restrictions_of(functions).items()}
 
+    @property
+    def restrictions(self) -> Mapping[str, tuple[str, ...]]:
+        """The names that may call each restricted function, if the restrictions apply now."""
+        return self._callers if self._membership.state == "on" else {}
+
     def denial_reason(self, header: Header) -> str:
         """Return the reason why a message must not run, or "" if it may."""
         function = header.target.function

@@ -148,10 +148,10 @@ class Envelope:
         """
         if self._work.event_id:
             return self._work.event_id
-        sequence, part = self.sequence, self.part
-        message_id = (
-            metadata_of(self._work.batch, self._index).id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
-        )
+        sequence, part, metadata = self.sequence, self.part, metadata_of(self._work.batch, self._index)
+        message_id = metadata.id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
+        if metadata.part is not None:
+            message_id = message_id.rpartition("#")[0]
         return f"{message_id}#{'.'.join(map(str, part))}" if part else message_id
 
     @property
@@ -197,14 +197,16 @@ class Envelope:
         The position is a tuple with one number for each split that led to this message. The tuple is empty if this
         message does not come from a split.
         """
-        return tuple(step.position for step in path_of(self._work.batch.sequences[self._index]))
+        first = metadata_of(self._work.batch, self._index).part
+        positions = tuple(step.position for step in path_of(self._work.batch.sequences[self._index]))
+        return positions if first is None else (first, *positions)
 
     @property
     def stage(self) -> int:
         """The position of the current function in the message's route, counting stages in the order in which the route
         lists them.
         """
-        return self._work.batch.header.stage
+        return self._work.batch.header.stage + metadata_of(self._work.batch, self._index).first_stage
 
     @property
     def attempt(self) -> int:

@@ -34,7 +34,7 @@ us, so starting thousands at once would stall the event loop.
 class _Call:
     """One call of the function."""
 
-    __slots__ = ("items", "timer", "has_started", "is_reported", "timeouts", "run_time_ns")
+    __slots__ = ("items", "timer", "has_started", "is_reported", "is_overdue", "timeouts", "run_time_ns")
 
     def __init__(self, items: list[RunningMessage]) -> None:
         self.items = items
@@ -47,6 +47,8 @@ class _Call:
         """Whether an outcome has already been reported for the call's messages. Once an outcome has been reported, the
         function's return value is ignored.
         """
+        self.is_overdue = False
+        """Whether the call's timeout was reported while the function was still running."""
         self.timeouts: Sequence[Failure] = ()
         """The failure to report for each message of the call. Set when the call exceeds its timeout."""
         self.run_time_ns = 0
@@ -210,6 +212,7 @@ class FunctionQueue:
         self._overdue.add(call, partial(self._on_hang, call))
         # A retry is reported only after this try has returned, so that the two never overlap.
         if not self._options.retries_timeouts or call.items[0].tries > self._options.retries:
+            self._set_overdue(call, True)
             self._report_timeouts(call)
         if cancel is not None:
             cancel()
@@ -219,8 +222,14 @@ class FunctionQueue:
         for item, failure in zip(call.items, call.timeouts, strict=True):
             self._report(item, Raised(failure) if self._options.retries_timeouts else failure)
 
+    def _set_overdue(self, call: _Call, is_overdue: bool) -> None:
+        call.is_overdue = is_overdue
+        for item in call.items:
+            self._context.reporter.on_overdue(item.invocation.effect, [item.index], is_overdue)
+
     def _on_hang(self, call: _Call) -> None:
         if not call.is_reported:
+            self._set_overdue(call, True)
             call.is_reported = True
             for item, failure in zip(call.items, call.timeouts, strict=True):
                 self._report(item, failure._replace(text=f"{failure.text}; not retried, because it is still running"))
@@ -245,6 +254,8 @@ class FunctionQueue:
             if call.timeouts:
                 self.late_results += not self._runner.awaits and outcomes[0] is not Status.CANCELLED
                 self._overdue.remove(call)
+                if call.is_overdue:
+                    self._set_overdue(call, False)
                 if not call.is_reported:
                     self._report_timeouts(call)
             elif not call.is_reported:

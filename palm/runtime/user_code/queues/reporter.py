@@ -16,6 +16,11 @@ from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
 from palm.runtime.user_code.results.outcomes import Lost
 
+OverdueCallback = Callable[[Invoke, Sequence[int], bool], None]
+"""Receives the indices of messages: with True before their timeout is reported while the function is still running, and
+with False once it has returned.
+"""
+
 _ONLY_BYTES = {bytes}
 _STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retry: Status.BUSY}
 
@@ -25,10 +30,13 @@ class Reporter:
     resulting events to the server's state machine.
     """
 
-    def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
+    def __init__(
+        self, host: Host, names: Iterable[str], post: Callable[..., None], on_overdue: OverdueCallback
+    ) -> None:
         self.stats_of = {name: FunctionStats() for name in names}
         self.open: dict[JobId, dict[Invocation, None]] = {}
         """The batches that still have unfinished messages, by job."""
+        self.on_overdue = on_overdue
         self._host = host
         self._post = post
         self._pending: dict[Invocation, list[tuple[Sequence[int], Sequence[Any]]]] = {}

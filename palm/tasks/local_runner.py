@@ -1,0 +1,330 @@
+"""Runs claimed stages on the dispatcher's own instance.
+
+For each lane that has ready tasks, a request waits in the instance's scheduler, in line with calls and jobs. The slots
+that the scheduler grants become offers, the dispatcher claims that many tasks, and they start at once. A claim that
+does not start in time is undone. Except where noted, everything here runs on the instance's event loop.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from itertools import count, groupby
+from math import ceil
+from typing import Callable, Collection, Mapping, NamedTuple, Sequence
+
+from palm.core import event
+from palm.core.effect import Abandon, Invoke, Withdraw
+from palm.core.message import Batch, Header, JobId, Payload, Split, Status, effective_priority_of
+from palm.payloads.declared import StringForm, convert
+from palm.runtime.run_queue import SlotRequest
+from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.declarations.options import options_of
+from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, Unstarted, outcome_of_failure
+from palm.tasks.pace import Pace
+from palm.tasks.records import Lane
+from palm.tasks.roster import Claimable
+
+UNLIMITED_SLOTS = 1_024
+"""The assumed concurrency of a function that has no limit, such as an `async def` function."""
+
+RESERVATION_NS = 250_000_000
+"""How long slots stay reserved for the dispatcher. After that, a stalled journal no longer delays calls."""
+
+START_NS = 100_000_000
+"""How long a claim may wait in this instance before it is undone."""
+
+FAILING_STREAK = 3
+"""A function counts as failing here once it has raised for this many tasks in a row."""
+
+FAILING_PAUSE_NS = 500_000_000
+"""The interval between claims for a function that is failing here, but works elsewhere."""
+
+_FIRST_INVOKE_ID = 1 << 62
+"""The instance's state machine counts its own ids up from 0."""
+
+
+class Offer(NamedTuple):
+    """Room for `tasks` claims, for the first of which `slots` slots are reserved."""
+
+    lane: Lane
+    slots: int
+    tasks: int
+
+
+class _LaneState:
+    def __init__(self, lane: Lane, job: JobId, instance: ServerInstance) -> None:
+        queue, function = lane.queue, lane.target.function
+        options = options_of(instance.functions[function])
+        self.lane = lane
+        self.capacity = instance.capacities[function]
+        self.declared = instance.signatures[function].declared
+        self.is_once = options.at_most_once
+        self.may_claim_ahead = bool(self.capacity.calls) and not (self.is_once or options.shares_process)
+        # With `at_most_once`, the instance never runs a message again by itself. Only the journal does.
+        priority = effective_priority_of(queue.priority, is_call=False)
+        self.header = partial(
+            Header, job, queue.route, lane.stage, True, effective_priority=priority, caller=queue.server
+        )
+        self.job = job
+        self.request: SlotRequest | None = None
+        self.reserved = self.offered = self.paused_until = 0
+        """The slots and tasks of the offers that the dispatcher has not answered."""
+        self.pace = Pace()
+        self.ahead: list[int] = []
+        """The ids of the recent `Invoke` requests that had more claims than slots."""
+
+    def messages(self, slots: int) -> int:
+        return slots * (self.capacity.batch or 1)
+
+
+class LocalRunner:
+    """The dispatcher's thread takes `offers` and `outcomes`, and `wake` is called when there are new ones."""
+
+    def __init__(self, instance: ServerInstance, wake: Callable[[], None]) -> None:
+        self.offers: deque[Offer] = deque()
+        self.outcomes: deque[Outcome] = deque()
+        self.failing: frozenset[str] = frozenset()
+        self._instance = instance
+        self._host = instance.host
+        self._scheduler = instance.scheduler
+        self._wake = wake
+        self._lanes: dict[Lane, _LaneState] = {}
+        self._wanted: Mapping[Lane, bool] = {}
+        self._claims: dict[int, Claim] = {}
+        """The claims that have no outcome yet, by the sequence number of their message."""
+        self._overdue: dict[int, Claim | None] = {}
+        """The messages whose functions have timed out and not returned, with the claim once that was reported."""
+        self._streaks: dict[str, int] = {}
+        self._next_sequence = 0
+        self._invoke_ids = count(_FIRST_INVOKE_ID)
+        self._reserved_since: int | None = None
+        self._is_watching = self._is_stopped = False
+        self._scheduler.tasks = self
+        instance.health.listeners.append(self._update_requests)
+
+    @property
+    def overdue_count(self) -> int:
+        """The number of claims whose functions have timed out and not returned. Thread-safe."""
+        return len(self._overdue)
+
+    def claimable(self) -> Claimable:
+        """Return the functions whose tasks need nothing but a call on this instance. Thread-safe."""
+        instance = self._instance
+        traits, restricted = instance.settings.traits, instance.restricted_functions
+        if traits.kind.hooks or traits.join != "arrival" or instance.role == "leader":
+            return {}
+        return {name: restricted.get(name) for name in instance.functions}
+
+    def update(
+        self, answered: Sequence[Offer], claims: Sequence[Claim], wanted: Mapping[Lane, bool], lease_until: int
+    ) -> None:
+        """Start the claims that the dispatcher has made for the offers `answered`, and free the slots that are left.
+
+        `wanted` has the lanes that may have more ready tasks, and whether the function of each works elsewhere. No
+        function starts after the time `lease_until`.
+        """
+        if self._is_stopped:
+            return
+        if answered:
+            self._instance.leave_fast_path()
+        self._want({lane: wanted[lane] for lane in self._wanted if lane in wanted})
+        by_lane = {lane: list(group) for lane, group in groupby(claims, lambda claim: claim.lane)}
+        for lane in dict.fromkeys(offer.lane for offer in answered):
+            state, offers = self._lanes[lane], [offer for offer in answered if offer.lane == lane]
+            # The slots of a later offer go to these claims if necessary, so that its own cannot overtake them.
+            needed = ceil(len(by_lane.get(lane, ())) / state.messages(1))
+            slots = min(state.reserved, max(needed, sum(offer.slots for offer in offers)))
+            state.reserved -= slots
+            state.offered = max(0, state.offered - sum(offer.tasks for offer in offers))
+            self._start(state, by_lane.get(lane, []), slots, lease_until)
+        self._want(wanted)
+        if answered:
+            self._reserved_since = self._host.now() if any(state.reserved for state in self._lanes.values()) else None
+            self._report_activity(0, 0)
+
+    def revoke(self, claims: Collection[ClaimId]) -> None:
+        """Skip these claims, or tell their functions that they are cancelled."""
+        by_lane: dict[Lane, set[int]] = {}
+        for sequence, claim in self._claims.items():
+            if claim[:2] in claims:
+                by_lane.setdefault(claim.lane, set()).add(sequence)
+        for lane, sequences in by_lane.items():
+            self._scheduler.abandon(Abandon(self._lanes[lane].job, frozenset(sequences)))
+
+    def stop(self) -> None:
+        """Start nothing more, and ignore further outcomes."""
+        self._is_stopped = True
+        self._want({})
+
+    def unfinished(self) -> list[tuple[Claim, bool]]:
+        """Return the claims that had no outcome at `stop`, and whether each function is at-most-once. Thread-safe."""
+        return [(claim, self._lanes[claim.lane].is_once) for claim in self._claims.values()]
+
+    # -- slots --------------------------------------------------------------------------------------------------------
+
+    def _want(self, lanes: Mapping[Lane, bool]) -> None:
+        self._wanted = lanes
+        for lane in lanes:
+            if lane not in self._lanes:
+                job = JobId(self._host.transport.peer, 0, len(self._lanes) + 1)
+                self._lanes[lane] = _LaneState(lane, job, self._instance)
+        self._update_requests()
+
+    def _update_requests(self) -> None:
+        if self._wanted:
+            self._instance.leave_fast_path()
+        # Higher priorities ask first, and so get the slots that are free now.
+        for state in sorted(self._lanes.values(), key=lambda state: -state.lane.queue.priority):
+            self._update_request(state)
+
+    def _update_request(self, state: _LaneState) -> None:
+        slots = self._slots_wanted(state)
+        if state.request is not None and state.request.slots:
+            self._scheduler.resize_request(state.request, slots)
+        elif slots:
+            state.request = SlotRequest(slots, partial(self._on_granted, state))
+            self._scheduler.request_slots(state.header(), state.request)
+
+    def _slots_wanted(self, state: _LaneState) -> int:
+        function = state.lane.target.function
+        if state.lane not in self._wanted or not self._instance.can_run(function):
+            return 0
+        if self._is_held_back(state):
+            return int(not state.offered and self._host.now() >= state.paused_until)
+        if state.capacity.calls:
+            return 2 * state.capacity.calls  # more than can be granted, so that the request keeps its place
+        return max(0, UNLIMITED_SLOTS - state.pace.unfinished - state.reserved)
+
+    def _is_held_back(self, state: _LaneState) -> bool:
+        return state.lane.target.function in self.failing and self._wanted.get(state.lane, False)
+
+    def _on_granted(self, state: _LaneState, slots: int) -> None:
+        state.reserved += slots
+        if self._reserved_since is None:
+            self._reserved_since = self._host.now()
+        if not self._is_watching:
+            self._is_watching = True
+            self._host.call_at(self._reserved_since + RESERVATION_NS, self._check_reservations)
+        self._offer(state, slots)
+
+    def _offer(self, state: _LaneState, slots: int) -> None:
+        tasks = state.messages(slots)
+        if state.may_claim_ahead and state.lane in self._wanted and not self._is_held_back(state):
+            at_once = state.messages(state.capacity.calls)
+            if ahead := state.pace.ahead(at_once, self._host.now()):
+                tasks = max(tasks, at_once + ahead - state.pace.unfinished - state.offered)
+        if tasks > 0:
+            state.offered += tasks
+            self.offers.append(Offer(state.lane, slots, tasks))
+            self._wake()
+
+    def _check_reservations(self) -> None:
+        """Free the reserved slots if the dispatcher has not used them in time, and ask for none until it is back."""
+        since = self._reserved_since
+        if since is not None and self._host.now() < since + RESERVATION_NS:
+            self._host.call_at(since + RESERVATION_NS + 1_000_000, self._check_reservations)
+            return
+        self._is_watching, self._reserved_since = False, None
+        if since is not None:
+            self._want({})
+            self.offers.clear()
+            for state in self._lanes.values():
+                slots, state.reserved, state.offered = state.reserved, 0, 0
+                self._scheduler.use_slots(state.lane.target.function, slots)
+            self._wake()
+
+    # -- claims -------------------------------------------------------------------------------------------------------
+
+    def _start(self, state: _LaneState, claims: Sequence[Claim], slots: int, lease_until: int) -> None:
+        function, now, invokes = state.lane.target.function, self._host.now(), []
+        if not self._instance.can_run(function):
+            self._end(list(map(Unstarted, claims)))
+            claims = []
+        if self._is_held_back(state):
+            state.paused_until = now + FAILING_PAUSE_NS
+            self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
+        state.pace.add(len(claims), now)
+        for tries, group in groupby(claims, lambda claim: claim.failed_tries):
+            invokes.append(self._invoke_for(state, list(group), tries, lease_until))
+            self._host.call_at(now + START_NS, partial(self._withdraw, state, invokes[-1].invoke_id, START_NS))
+        if len(claims) > state.messages(slots):
+            state.ahead += [invoke.invoke_id for invoke in invokes]
+        self._scheduler.use_slots(function, slots, invokes)
+
+    def _invoke_for(self, state: _LaneState, claims: Sequence[Claim], tries: int, start_by: int) -> Invoke:
+        sequences = range(self._next_sequence, self._next_sequence + len(claims))
+        self._next_sequence = sequences.stop
+        self._claims.update(zip(sequences, claims, strict=True))
+        form = StringForm.OTHER if state.lane.stage else state.declared.argument
+        payloads: list[Payload] = [convert(claim.payload, StringForm(claim.form), form) for claim in claims]
+        metadata = dict(zip(sequences, map(Claim.message_metadata, claims), strict=True))
+        if expiries := [claim.start_by for claim in claims if claim.start_by is not None]:
+            start_by = min(start_by, self._host.now() + int(min(expiries) * 1e9) - self._host.wall())
+        batch = Batch(state.header(start_by=start_by), 0, sequences, payloads, tries=tries, metadata=metadata)
+        return Invoke(next(self._invoke_ids), batch, None)
+
+    def _withdraw(self, state: _LaneState, invoke_id: int, waited_ns: int) -> None:
+        """Undo the unstarted claims of an `Invoke`, and those that were queued behind them."""
+        unfinished = self._scheduler.count_unfinished(invoke_id)
+        state.ahead = [later for later in state.ahead if later > invoke_id]
+        for withdrawn in (*state.ahead[::-1], invoke_id) if unfinished else ():
+            self._scheduler.withdraw(Withdraw(withdrawn))
+        # A child process gives up its unstarted calls a little later, so ask again.
+        if unfinished > state.messages(1) and state.may_claim_ahead and waited_ns < 5 * START_NS:
+            again = partial(self._withdraw, state, invoke_id, waited_ns + START_NS)
+            self._host.call_at(self._host.now() + START_NS, again)
+
+    def on_finished(self, finished: event.Finished) -> None:
+        if self._is_stopped:
+            return
+        claims = list(map(self._claims.pop, finished.sequences))
+        state = self._lanes[claims[0].lane]
+        success = state.declared.result.value, state.lane.stage + 1, state.is_once
+        outcomes: list[Outcome] = []
+        statuses = finished.statuses or [Status.OK] * len(claims)
+        for sequence, claim, payload, status in zip(
+            finished.sequences, claims, finished.payloads, statuses, strict=True
+        ):
+            if status == Status.OK and isinstance(payload, bytes):
+                outcomes.append(Finished(claim, (payload,), *success))
+            elif status in (Status.MANY, Status.EMPTY):
+                outcomes.append(Finished(claim, payload.results if isinstance(payload, Split) else (), *success))
+            elif status in (Status.CANCELLED, Status.BUSY):
+                outcomes.append(Unstarted(claim))
+            else:
+                outcome = outcome_of_failure(claim, status, payload, claim.lane.queue.route, is_once=state.is_once)
+                if sequence in self._overdue and isinstance(outcome, Failed):
+                    self._overdue[sequence], outcome = claim, outcome._replace(is_running=True)
+                outcomes.append(outcome)
+        ran = len(claims) - statuses.count(Status.CANCELLED) - statuses.count(Status.BUSY)
+        state.pace.remove(len(claims), ran, self._host.now())
+        failures = [outcome for outcome in outcomes if type(outcome) is Failed] if finished.statuses else []
+        self._count_failures(state.lane.target.function, failures, ran)
+        self._report_activity(ran, sum(failure.retry is None for failure in failures))
+        self._end(outcomes)
+        self._update_request(state)
+        if ran:
+            self._offer(state, 0)
+
+    def on_overdue(self, sequences: Sequence[int], *, is_running: bool) -> None:
+        if is_running:
+            self._overdue.update(dict.fromkeys(sequences))
+        else:
+            self._end([Released(claim) for sequence in sequences if (claim := self._overdue.pop(sequence))])
+
+    def _end(self, outcomes: Sequence[Outcome]) -> None:
+        self.outcomes.extend(outcomes)
+        self._wake()
+
+    def _count_failures(self, function: str, failures: Sequence[Failed], ran: int) -> None:
+        if ran > len(failures):
+            self._streaks.pop(function, None)
+        elif first_tries := sum(not failure.claim.failed_tries for failure in failures):
+            self._streaks[function] = self._streaks.get(function, 0) + first_tries
+        if self._streaks or self.failing:
+            self.failing = frozenset(name for name, streak in self._streaks.items() if streak >= FAILING_STREAK)
+
+    def _report_activity(self, handled: int, failed: int) -> None:
+        function = next((claim.lane.target.function for claim in self._claims.values()), "")
+        self._instance.record_tasks(len(self._claims), function, handled, failed)

@@ -1,0 +1,119 @@
+"""`Claim`, and the ways in which a claim can end."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Sequence
+
+from palm.client_core.message_errors import error_of, evidence_of
+from palm.core.message import Failure, Payload, Status, StoredRetry
+from palm.core.route import Route
+from palm.errors import FateUnknown, PalmError, with_definite
+from palm.tasks.blocking import expired_error
+from palm.tasks.records import Lane
+from palm.wire.failure import decode_failure
+from palm.wire.metadata import encode_task_metadata
+
+ClaimId = tuple[int, int]
+"""A task's row number and the claim's serial number, which its dispatcher never uses again."""
+
+
+class Claim(NamedTuple):
+    """The right to run a task's next stage. `payload` is the input of that stage.
+
+    `was_claimed_whole` means that an earlier release had the last claim, and so may have run the later stages too.
+    """
+
+    number: int
+    serial: int
+    lane: Lane
+    id: str
+    metadata: bytes
+    form: str
+    payload: bytes
+    enqueued_at: float
+    start_by: float | None
+    key: str | None
+    failed_tries: int
+    crashes: int
+    was_claimed_whole: bool
+
+    @property
+    def origin(self) -> str:
+        """Identifies the task in the store's increments. A row number alone would repeat in another journal."""
+        return f"{self.number} {self.enqueued_at}"
+
+    def message_metadata(self) -> bytes:
+        # Concatenating encoded protobuf messages merges their fields.
+        return self.metadata + encode_task_metadata(id=self.id, origin=self.origin)
+
+
+class Finished(NamedTuple):
+    """The stages before `next_stage` have produced these results. `is_once` means that one of them is at-most-once."""
+
+    claim: Claim
+    results: Sequence[bytes]
+    form: str
+    next_stage: int
+    is_once: bool
+
+    @property
+    def is_final(self) -> bool:
+        return not self.results or self.next_stage == len(self.claim.lane.queue.route)
+
+
+class Failed(NamedTuple):
+    """An error, which is final unless `retry` is set.
+
+    If `is_running`, the function has timed out and not returned, so the claim lasts until `Released`. `is_past_once`
+    means that the claim covered several stages, and that an at-most-once stage among them has finished.
+    """
+
+    claim: Claim
+    error: PalmError
+    retry: StoredRetry | None = None
+    is_running: bool = False
+    is_past_once: bool = False
+
+
+class Crashed(NamedTuple):
+    """The process that ran the function, which is not the dispatcher's own, has died or disconnected."""
+
+    claim: Claim
+    cause: str
+
+
+class Unstarted(NamedTuple):
+    """No function has started, so the claim is undone."""
+
+    claim: Claim
+
+
+class Released(NamedTuple):
+    """The function has returned, but the task has already timed out, or was cancelled or taken over."""
+
+    claim: Claim
+
+
+Outcome = Finished | Failed | Crashed | Unstarted | Released
+
+
+def outcome_of_failure(claim: Claim, status: int, payload: Payload, route: Route, *, is_once: bool) -> Failed | Crashed:
+    """Return the outcome of a claim whose message for `route` has ended without a result."""
+    if status == Status.UNKNOWN_FATE:
+        cause = evidence_of(payload).partition(" while running")[0] if payload else "the instance died or disconnected"
+        return Failed(claim, fate_unknown_error(claim.id)) if is_once else Crashed(claim, cause)
+    if status == Status.EXPIRED and claim.start_by is not None:
+        return Failed(claim, expired_error(claim.id))
+    if status == Status.FAILED and isinstance(payload, bytes):
+        payload = decode_failure(payload)
+    error = error_of(0, status, payload, route)
+    error.args = (str(error).replace("message 0 to ", f"task {claim.id!r} for ", 1),)
+    if claim.lane.stage or claim.crashes:
+        with_definite(error, False)
+    return Failed(claim, error, payload.retry if isinstance(payload, Failure) else None)
+
+
+def fate_unknown_error(id: str) -> FateUnknown:
+    return FateUnknown(
+        f"task {id!r} may or may not have run: its process stopped, and a function on its route is at_most_once"
+    )

@@ -1,0 +1,71 @@
+"""`ReadyLanes`, a dispatcher's record of where its server's ready tasks are."""
+
+from __future__ import annotations
+
+from palm.core.limits import WINDOW_BYTES
+from palm.errors import PalmError
+from palm.tasks.claims import Claims
+from palm.tasks.notices import lane_tag
+from palm.tasks.outcomes import Claim
+from palm.tasks.records import Lane
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
+
+LEAVE_RETRIES_S = 10.0
+"""For how long an instance on which a function keeps failing leaves a retry to the other instances."""
+
+
+class ReadyLanes:
+    """Remembers for each lane the lowest row number that a ready task can have.
+
+    While any transaction holds a snapshot, PostgreSQL keeps the index entries of all the tasks that were claimed since.
+    Searching from a remembered row number skips those entries.
+    """
+
+    def __init__(self, claims: Claims) -> None:
+        self.pending: dict[Lane, None] = {}
+        """The lanes that may have ready tasks."""
+        self._claims = claims
+        self._first: dict[Lane, int] = {}
+        self._by_tag: dict[str, Lane] = {}
+
+    def scan(self, tx: TaskTransaction) -> None:
+        """Find all lanes that have ready tasks."""
+        found = self._claims.ready_lanes(tx)
+        self.pending = dict.fromkeys(found)
+        self._first.update(found)
+        self._by_tag.update((lane_tag(*lane), lane) for lane in found)
+
+    def poll(self) -> None:
+        """Look again at each known lane, from its remembered row number on."""
+        self.pending = dict.fromkeys(self._first)
+
+    def on_ready(self, first: int, tag: str) -> bool:
+        """Take note of new ready tasks. Returns False if their lane is unknown."""
+        if (lane := self._by_tag.get(tag)) is not None:
+            self._first[lane] = min(first, self._first[lane]) if lane in self.pending else first
+            self.pending[lane] = None
+        return lane is not None
+
+    def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
+        """Claim the lane's first tasks. With `leaves_retries`, skip the retries that have only just become due."""
+        where, values = (
+            ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
+        )
+        claims, has_more = self._claims.claim(tx, lane, self._first[lane], count, WINDOW_BYTES, where, *values)
+        if claims:
+            self._first[lane] = claims[-1].number + 1
+        if not has_more:
+            self.pending.pop(lane, None)
+        return claims
+
+    def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> list[Claim]:
+        return self._claims.claim(tx, lane, self._first[lane], count, WINDOW_BYTES, "key IS NULL")[0]
+
+    def move(self, tx: TaskTransaction, lane: Lane, server: str) -> None:
+        if not self._claims.move(tx, lane, self._first[lane], server):
+            self.pending.pop(lane, None)
+
+    def fail_overdue(self, tx: TaskTransaction, lane: Lane, due_before: float, error: PalmError) -> None:
+        """Fail the lane's oldest ready tasks if they have been due since `due_before`."""
+        rows = self._claims.select_ready(tx, "number, due_at", lane, 0, MAX_SWEEP_TASKS)
+        tx.fail({number: error for number, due_at in rows if (due_at or 0) <= due_before})
