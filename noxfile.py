@@ -40,6 +40,8 @@ QUICK_LOWEST_TESTS = (
     "tests/gateway/test_http.py",
 )
 """The tests that CI runs with the lowest versions. They use most of the libraries in a few seconds."""
+DJANGO_TOOLS = ("hypothesis", "psycopg-pool", "pytest-timeout", "redis")
+"""The libraries that `django6` needs for its tests, apart from PALM's own dependencies."""
 IN_HINTS = ("numpy", "pandas", "pydantic")
 """The libraries that PALM does not install, but whose types it encodes."""
 
@@ -89,6 +91,14 @@ def lowest(session: nox.Session) -> None:
     session.install(*pins)  # a second step, because some development tools declare higher minimums
     tests = QUICK_LOWEST_TESTS if session.posargs == ["--quick"] else session.posargs or LOWEST_TESTS
     session.run("pytest", "-m", "not long", *tests)
+
+
+@nox.session(python="3.14")
+def django6(session: nox.Session) -> None:
+    """Test the task backend and its example with the newest Django 6. The other sessions have 5.2 and the backport."""
+    session.install("--constraint", "requirements.lock", "--editable", ".[testing,postgres]", *DJANGO_TOOLS)
+    session.install("--upgrade", "django>=6,<7", "pytest-django")
+    session.run("pytest", "tests/django/test_django.py", *(session.posargs or ("-m", "not long", "-k", "not bank")))
 
 
 @nox.session(reuse_venv=False)
