@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from contextlib import nullcontext, suppress
-from typing import Any, Iterable, Iterator
+from typing import Any, Iterator, NamedTuple
 from urllib.parse import urlencode
 
 from django.contrib import admin, messages
@@ -72,7 +72,11 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             filters, chosen["backend"] = {"backend": list(journals), **filters}, backend.alias
         context |= {
             "title": "Tasks",
-            "filters": [(key, list(_choices(chosen, key, values))) for key, values in filters.items()],
+            "cl": {  # what Django's template needs of a `ChangeList`
+                "opts": self.opts,
+                "has_filters": True,
+                "filter_specs": [_Filter(key, values, chosen) for key, values in filters.items()],
+            },
             "tasks": [
                 task._asdict()
                 | _times(task.enqueued_at, task.started_at, task.finished_at)
@@ -103,6 +107,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
         call = call if isinstance(call, dict) else {"args": call}
         context |= _times(info.enqueued_at, info.started_at, info.finished_at) | {
             "title": task_name(info.route, payload),
+            "original": Task(id=id),
+            "has_view_permission": True,
             "task": info,
             "state": "cancelled" if info.is_cancelled else info.state,
             "why": why and _text(why),
@@ -176,9 +182,18 @@ def _savepoint(backend: Backend) -> Any:
     return nullcontext() if backend.journal_url else transaction.atomic(backend.database)
 
 
-def _choices(chosen: dict[str, str], key: str, values: Iterable[str]) -> Iterator[tuple[str, str, bool]]:
-    for value in values:
-        yield value or "All", _query(chosen | {key: value}), value == chosen[key]
+class _Filter(NamedTuple):
+    """A list in the sidebar, with the interface of Django's list filters. `title` is also its query parameter."""
+
+    title: str
+    values: list[str]
+    chosen: dict[str, str]
+    template: str = "admin/filter.html"
+
+    def choices(self, changelist: object) -> Iterator[dict[str, object]]:
+        for value in self.values:
+            query, is_selected = _query(self.chosen | {self.title: value}), value == self.chosen[self.title]
+            yield {"display": value or "All", "query_string": query, "selected": is_selected}
 
 
 def _query(parameters: dict[str, Any]) -> str:

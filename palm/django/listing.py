@@ -50,7 +50,7 @@ def read_page(table: TaskTable, name: str = "", state: str = "", before: int = N
             for server in servers
             for stored, shown in STATE_OF.items()
             if state in ("", shown) and name in ("", *names[server])
-            for number in _newest(tx, table.namespace, server, name, stored, before)
+            for number in _newest(table, tx, server, name, stored, before)
         ]
         numbers = sorted(numbers, reverse=True)[: PAGE_TASKS + 1]
         rows = tx.execute(
@@ -77,12 +77,14 @@ def _distinct(tx: Transaction, column: str, where: str, values: Sequence[str]) -
     return [value for (value,) in rows]
 
 
-def _newest(tx: Transaction, namespace: str, server: str, name: str, state: str, before: int) -> list[int]:
+def _newest(table: TaskTable, tx: Transaction, server: str, name: str, state: str, before: int) -> list[int]:
     # With `state = ?`, PostgreSQL may walk the primary key backwards, past every task that does not match.
+    is_sqlite = table.journal.dialect == "sqlite"
+    bounds = "state = ? AND state = ? AND number < ?" if is_sqlite else "state >= ? AND (state, number) < (?, ?)"
     rows = tx.execute(
         f"SELECT number FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? "
-        f"{'AND name = ?' if name else ''} AND state >= ? AND (state, number) < (?, ?) "
-        f"AND NOT ({IS_FINISHED} AND due_at <= ?) ORDER BY state DESC, number DESC LIMIT {PAGE_TASKS + 1}",
-        [namespace, server, *[name] * bool(name), state, state, before, time.time()],
+        f"AND {'name = ?' if name else 'number > 0'} AND {bounds} AND NOT ({IS_FINISHED} AND due_at <= ?) "
+        f"ORDER BY state DESC, number DESC LIMIT {PAGE_TASKS + 1}",
+        [table.namespace, server, *[name] * bool(name), state, state, before, time.time()],
     )
     return [number for (number,) in rows]

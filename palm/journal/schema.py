@@ -340,8 +340,9 @@ DJANGO_TASKS: Migration = (
     "ALTER TABLE palm_schedules ADD COLUMN declaration TEXT NOT NULL DEFAULT ''",
     """CREATE INDEX palm_django_tasks_by_name ON palm_tasks (namespace, server, name, state, number, due_at)
         WHERE SUBSTR(server, 1, 6) = 'django'""",
+    # Every number is above 0. The condition keeps a search by name from choosing this index, and reading all of it.
     """CREATE INDEX palm_django_tasks_by_state ON palm_tasks (namespace, server, state, number)
-        WHERE SUBSTR(server, 1, 6) = 'django'""",
+        WHERE SUBSTR(server, 1, 6) = 'django' AND number > 0""",
 )
 
 _IS_HELD = "EXISTS (SELECT 1 FROM palm_dispatchers WHERE id = OLD.holder)"

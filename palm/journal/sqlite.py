@@ -55,7 +55,7 @@ class SqliteDatabase:
         return connection
 
     def _open(self) -> sqlite3.Connection:
-        return sqlite3.connect(self.path, _lock_timeout_s(), isolation_level=None, check_same_thread=False)
+        return sqlite3.connect(self.path, timeout=_lock_timeout_s(), isolation_level=None, check_same_thread=False)
 
     def listen(self, channel: str) -> named_pipes.PipeListener:
         with forks.postponing_forks():

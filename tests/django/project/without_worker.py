@@ -223,6 +223,27 @@ def test_pages_list_exactly_the_tasks_that_match_newest_first():
         assert pages[0].names == ["a.b", "a.c"]
 
 
+def test_page_reads_few_rows_however_many_do_not_match():
+    def work():
+        """Return the rows that PostgreSQL has read from the table and its indexes, or tens of SQLite's instructions."""
+        sql = "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname ~ '^palm_(django_)?tasks'"
+        return len(steps) if connection.vendor == "sqlite" else table().journal.execute(sql)[0][0]
+
+    table().journal.execute(
+        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 10000) INSERT INTO "
+        "palm_tasks (namespace, id, server, queue, state, due_at, enqueued_at, payload_form, metadata, payload, name) "
+        """SELECT 'palm', n, 'django', '[0, "django.run"]', CASE WHEN n < 9 THEN 'failed' ELSE 'done' END, 1e12, 0, """
+        "'-', '', '', CASE WHEN n < 20 THEN 'a.rare' ELSE 'a.common' END FROM numbers"
+    )
+    oldest, steps = read_page(table(), state="failed").tasks[-1].number, []
+    if connection.vendor == "sqlite":
+        connection.connection.set_progress_handler(lambda: steps.append(1), 10)
+    for name, state, skipped in product(["", "a.rare", "a.common"], ["", "failed", "done"], [0, 9900]):
+        before = work()
+        read_page(table(), name, state, oldest + 10000 - skipped)
+        assert 0 < work() - before < 1000, (name, state, skipped)
+
+
 @pytest.mark.parametrize("granted", [(), ("view",), ("view", "replay"), ("view", "cancel"), ("replay", "cancel")])
 def test_each_action_needs_its_permission(granted, client, django_user_model):
     user = django_user_model.objects.create(username="ann", is_staff=True)
@@ -269,4 +290,4 @@ def test_admin_explains_what_it_cannot_do_and_hides_other_servers(admin_client):
 def test_model_of_the_admin_needs_no_table_or_migration(capsys):
     call_command("dumpdata", "palm", "--all")
     call_command("makemigrations", "--check", verbosity=0)
-    assert capsys.readouterr().out == "[]"
+    assert capsys.readouterr().out.strip() == "[]"
