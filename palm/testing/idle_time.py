@@ -108,7 +108,7 @@ class IdleTime:
             or any(
                 queue.next_call_at > server.host.now()
                 for server in servers
-                for queue in server._scheduler._run_queues.values()
+                for queue in server.scheduler._run_queues.values()
             )
         )
 
