@@ -63,7 +63,8 @@ async def test_overload_is_unavailable_with_pushback_in_grpc() -> None:
         await server.stop(0)
     trailers = dict(caught.value.trailing_metadata())
     assert (caught.value.code(), trailers["grpc-retry-pushback-ms"]) == (grpc.StatusCode.UNAVAILABLE, "2400")
-    assert pb.Error.FromString(trailers["palm-error-bin"]).name == "WaitTimeout"
+    error = pb.Error.FromString(trailers["palm-error-bin"])
+    assert (error.name, error.cause, error.retry_after_us) == ("WaitTimeout", "Overloaded", 2_400_000)
 
 
 @in_loop

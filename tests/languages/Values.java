@@ -45,6 +45,16 @@ public class Values extends Records implements Identified<UUID> {
         public Optional<String> title;
         @JsonSetter(nulls = Nulls.SET)
         public Integer rank;
+        public List<@Nullable String> gaps = Arrays.asList((String) null);
+        private String nickname;
+
+        public Optional<String> getNickname() {
+            return Optional.ofNullable(nickname);
+        }
+
+        public void setNickname(String nickname) {
+            this.nickname = nickname;
+        }
 
         public boolean isTitled() {
             return title.isPresent();
@@ -97,6 +107,11 @@ public class Values extends Records implements Identified<UUID> {
         public Map<String, Object> others = new LinkedHashMap<>();
     }
 
+    @JsonIdentityInfo(generator = ObjectIdGenerators.IntSequenceGenerator.class)
+    static class Ring {
+        public Ring next;
+    }
+
     record Price(BigDecimal netAmount, byte[] receipt) {}
 
     @PalmFunction
@@ -121,6 +136,16 @@ public class Values extends Records implements Identified<UUID> {
 
     @PalmFunction
     public Price price(Price value) {
+        return value;
+    }
+
+    @PalmFunction
+    public Page<Attachment> attachments(Page<Attachment> value) {
+        return value;
+    }
+
+    @PalmFunction
+    public Ring ring(Ring value) {
         return value;
     }
 

@@ -81,6 +81,7 @@ def test_times_are_not_converted_between_local_and_zoned(client: Client) -> None
 
 def test_bean_may_omit_fields_that_have_a_default_or_are_nullable(client: Client) -> None:
     complete = {"name": "a", "retries": 3, "tags": [], "note": None, "title": None, "rank": None, "titled": False}
+    complete |= {"gaps": [None], "nickname": None}
     assert echo(client, "defaults", {"name": "a"}) == echo(client, "defaults", complete) == complete
     assert_rejected(client, "values.defaults", {}, "missing field name at $")
     assert_rejected(client, "values.defaults", {"name": "a", "retries": None}, "got null at $.retries")
@@ -96,6 +97,17 @@ def test_jacksons_annotations_apply(client: Client) -> None:
     assert_rejected(client, "values.annotated", incomplete, "missing field data at $.attachments[0]")
     assert echo(client, "flat", {"home_city": "Vigo", "more": 1})["home_city"] == "Vigo"
     assert_rejected(client, "values.flat", {"more": 1}, "missing field home_city")
+
+
+def test_type_ids_and_object_ids_are_written_back(client: Client) -> None:
+    """The result's type argument is erased at run time."""
+    page = {"items": [{"kind": "nothing"}], "first": {"kind": "blob", "data": "", "extra": None}}
+    assert echo(client, "attachments", page) == page
+    assert echo(client, "ring", {"@id": 1, "next": 1}) == {"@id": 1, "next": 1}
+
+
+def test_key_that_is_repeated_after_a_complete_record_is_rejected(client: Client) -> None:
+    assert_rejected(client, "values.price", '{"netAmount":1,"receipt":"","netAmount":2}', "duplicate field netAmount")
 
 
 def test_pydantics_bytes_are_recognized_before_the_type_id(client: Client) -> None:

@@ -44,6 +44,7 @@ def released(request: pytest.FixtureRequest, classes: str, tmp_path_factory: pyt
     return folder
 
 
+@OLDEST
 @pytest.mark.parametrize("library", ["released java", "current java", "released node"])
 def test_released_programs_work_with_current_instances(released: Path, classes: str, library: str) -> None:
     """The Java programs also run with the current library, without being compiled again."""
@@ -60,6 +61,29 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
         for mode in ("job", "calls"):
             called = subprocess.run([*caller, url, "", mode, "odd.echo"], input=b"x\n", capture_output=True, timeout=60)
             assert called.stdout.startswith(b"0 x\n"), called.stderr
+
+
+@NEWEST
+@pytest.mark.parametrize("library", ["released java", "current java", "released node"])
+def test_released_typed_programs_work_with_current_instances(released: Path, classes: str, library: str) -> None:
+    path = f"{released}/programs:{classes if 'current' in library else released / 'library'}"
+    program = [*JAVA_COMMAND, "-cp", path, "Typed"]
+    if "node" in library:
+        program = [require("node"), f"{released}/tests/languages/typed.mjs"]
+    with cluster() as deployment:
+        deployment.serve(script=f"exec: {' '.join(program)} shop")
+        called = subprocess.check_output([*program, gateway(deployment).url], text=True, timeout=120)
+        assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
+
+
+@NEWEST
+def test_released_instance_and_gateway_run_current_typed_programs(released: Path, classes: str) -> None:
+    program, script = [*JAVA_COMMAND, "-cp", classes, "Typed"], str(released / "released.py")
+    with cluster() as deployment:
+        deployment.start("run", f"exec: {' '.join(program)} shop", script=script).wait_for("serves at")
+        line = deployment.start("gateway", "--port", "0", script=script).wait_for("serves at")
+        called = subprocess.check_output([*program, line.partition("serves at ")[2].split()[0]], text=True, timeout=120)
+        assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
 
 
 @OLDEST
@@ -94,7 +118,7 @@ def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path,
     library = released / "library"
     subprocess.run(["javac", "-cp", library, "-d", tmp_path, HERE / "Records.java"], check=True)
     texts = ["1.0", "1e2", "-0", "1e999", "1e39", "128", "1" * 4300, "1" * 4301, "NaN", "01", "[" * 200 + "]" * 200]
-    texts += ["[" * 300 + "]" * 300, '"\\ud800"', '{"value":"a","value":"b"}', '{"value":"a","more":{"value":1}}']
+    texts += ["[" * 300 + "]" * 300, '"\\ud800"', '{"value":"a","more":{"value":1}}']
     others = [None, ..., True, 0, 2**40, 1.5, "", " ", "0", "1.5", "true", "NaN", " SMALL", "small", "YQ", "a", "-_8="]
     others += ["A" * 22 + "==", "2024-02-29", "2024-02-29T00:00", "2024-02-29T00:00+02:00", [], [1], [None], ["a"]]
     others += [

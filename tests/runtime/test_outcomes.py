@@ -13,6 +13,8 @@ from palm.ports.child import ChildConfig
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
+from palm.wire import worker_pb2
+from palm.wire.worker import decode_outcomes
 from palm.wire.worker_messages import Threw
 from tests.core.nodes import JOB, batch_of, peer_of
 
@@ -78,3 +80,22 @@ def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptu
     assert failure[:4] == ("HANDLER_RAISED", "IllegalState", "no more", "at Shop.java:7")
     assert failure[4:8] == ("one", "f", peer_of("one"), 2)
     assert "one.f raised IllegalState" in caplog.text and "at Shop.java:7" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause", "indefinite"),
+    [
+        ("io.palm.PalmException$WaitTimeout", "WaitTimeout", True),
+        ("WaitTimeout", "", True),  # JavaScript
+        ("Forbidden", "", False),
+        ("java.lang.IllegalStateException", "", False),
+    ],
+)
+def test_released_library_that_names_only_the_type_is_not_definite_after_a_timeout(
+    kind: str, cause: str, indefinite: bool
+) -> None:
+    failed = worker_pb2.Failure(kind=kind).SerializeToString()
+    ended = worker_pb2.Ended(payload=[failed], outcome=[worker_pb2.FAILED])
+    [threw] = decode_outcomes(bytearray(), ended.SerializeToString())
+    failure = outcomes().foreign_failure("f", threw, 1)
+    assert (failure.cause, failure.indefinite) == (cause, indefinite)

@@ -25,8 +25,10 @@ import com.fasterxml.jackson.databind.util.ClassUtil;
 import java.io.IOException;
 import java.lang.annotation.Annotation;
 import java.lang.reflect.AnnotatedElement;
+import java.lang.reflect.AnnotatedParameterizedType;
 import java.lang.reflect.Executable;
 import java.lang.reflect.Field;
+import java.lang.reflect.Method;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.BitSet;
@@ -62,7 +64,7 @@ final class RequiredFields {
         bean.properties().forEachRemaining(all::add);
         all.sort(Comparator.comparing(field -> field instanceof CreatorProperty ? field.getCreatorIndex() : field.getPropertyIndex())); // so errors name the first missing field
         for (SettableBeanProperty field : all) {
-            if (isRead(field) && (field.isRequired() || !isNullable(field) && !hasInitialValue(blank, field, description))) {
+            if (field.getMember() != null && isRead(field) && (field.isRequired() || !isNullable(field) && !hasInitialValue(blank, field, description))) {
                 positions.put(field.getName(), fields.size());
                 fields.add(field);
             }
@@ -85,9 +87,14 @@ final class RequiredFields {
             case NON_DEFAULT -> true;
             default -> !field.getType().isPrimitive();
         };
-        return isOmitted || declarations(field.getMember())
-            .flatMap(element -> Arrays.stream(element.getAnnotations()))
-            .anyMatch(annotation -> annotation.annotationType().getSimpleName().equals("Nullable"));
+        return isOmitted || hasOptionalGetter(field.getMember()) || declarations(field.getMember()).anyMatch(RequiredFields::hasNullable);
+    }
+
+    /** Returns whether annotations allow null among the items of a field, as in {@code List<@Nullable String>}. */
+    static boolean hasNullableItems(BeanProperty field) {
+        return field.getMetadata().getContentNulls() == Nulls.SET || declarations(field.getMember())
+            .anyMatch(element -> element instanceof AnnotatedParameterizedType generic
+                && Arrays.stream(generic.getAnnotatedActualTypeArguments()).anyMatch(RequiredFields::hasNullable));
     }
 
     Object read(JsonParser parser, DeserializationContext context) throws IOException {
@@ -124,11 +131,22 @@ final class RequiredFields {
         return false;
     }
 
+    private static boolean hasNullable(AnnotatedElement element) {
+        return Arrays.stream(element.getAnnotations()).anyMatch(annotation -> annotation.annotationType().getSimpleName().equals("Nullable"));
+    }
+
+    /** A bean usually stores an optional value as a nullable field, and wraps it only in the getter. */
+    private static boolean hasOptionalGetter(AnnotatedMember setter) {
+        return setter.getMember() instanceof Method method && method.getParameterCount() == 1 && !isOptional(method.getParameterTypes()[0])
+            && Arrays.stream(method.getDeclaringClass().getMethods())
+                .anyMatch(getter -> isOptional(getter.getReturnType()) && getter.getName().equals(method.getName().replaceFirst("^set", "get")));
+    }
+
     /** Returns the places at which a field, setter or constructor parameter can be annotated, including its type. */
     private static Stream<AnnotatedElement> declarations(AnnotatedMember member) {
-        if (member != null && member.getMember() instanceof Field field) {
+        if (member.getMember() instanceof Field field) {
             return Stream.of(field, field.getAnnotatedType());
-        } else if (member != null && member.getMember() instanceof Executable setter && setter.getParameterCount() > 0) {
+        } else if (member.getMember() instanceof Executable setter && setter.getParameterCount() > 0) {
             var parameter = setter.getParameters()[member instanceof AnnotatedParameter indexed ? indexed.getIndex() : 0];
             Stream<AnnotatedElement> backingField = Arrays.stream(setter.getDeclaringClass().getDeclaredFields())
                 .filter(field -> setter.getName().equalsIgnoreCase("set" + field.getName()))
@@ -187,6 +205,9 @@ final class RequiredFields {
                 SettableBeanProperty field = bean.findProperty(currentName()); // it also knows aliases
                 Integer position = field == null ? null : positions.get(field.getName());
                 if (position != null) {
+                    if (field instanceof CreatorProperty && seen.cardinality() == fields.size() && seen.cardinality() == bean.getPropertyCount()) {
+                        throw StrictDeserializer.mismatch(context, "duplicate field " + field.getName()); // Jackson has already created the value
+                    }
                     seen.set(position);
                 }
             }

@@ -2,7 +2,6 @@ package io.palm;
 
 import com.fasterxml.jackson.annotation.JsonIdentityInfo;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
-import com.fasterxml.jackson.annotation.Nulls;
 import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.databind.BeanDescription;
@@ -75,8 +74,8 @@ final class StrictDeserializer extends DelegatingDeserializer {
     public JsonDeserializer<?> createContextual(DeserializationContext context, BeanProperty property) throws JsonMappingException {
         JavaType declared = context.getContextualType() == null ? description.getType() : context.getContextualType();
         checkCanCreate(property);
-        boolean isNullable = property != null
-            && (property.getType().equals(declared) ? RequiredFields.isNullable(property) : property.getMetadata().getContentNulls() == Nulls.SET);
+        boolean isNullable = property != null && property.getMember() != null
+            && (property.getType().equals(declared) ? RequiredFields.isNullable(property) : RequiredFields.hasNullableItems(property));
         return new StrictDeserializer(context.handleSecondaryContextualization(_delegatee, property, declared), description, isNullable);
     }
 
