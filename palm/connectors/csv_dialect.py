@@ -17,15 +17,16 @@ from palm.connectors.text import BLANK
 from palm.errors import BadRequest
 
 _DELIMITERS = ",;\t|"
-_QUOTED = r'"(?:[^"]|"")*"'
-_QUOTED_CELL = re.compile(rf"(?:^|(?<=[{_DELIMITERS}])) *{_QUOTED}(?=[{_DELIMITERS}\r\n]|\Z)", re.MULTILINE)
-_QUOTED_BETWEEN_TABS = re.compile(rf"(?:^|(?<=\t)){_QUOTED}")
+_QUOTED_BETWEEN_TABS = re.compile(r'(?:^|(?<=\t))"(?:[^"]|"")*"')
 
 
 def detect_delimiter(
     name: str, sample: str, *, is_complete: bool, columns: Sequence[str] | None, fields: Collection[str]
 ) -> str:
-    """Return the delimiter of the file `name`. Delimiters inside quoted cells do not count.
+    """Return the delimiter of the file `name`.
+
+    The best delimiter gives the most expected names, then the fewest invalid rows, and then the fewest quote marks
+    within cells. If several are equally good, the comma wins.
 
     Args:
         name: The file's name, for a warning.
@@ -34,18 +35,26 @@ def detect_delimiter(
         columns: The names of the columns, if the file has no header.
         fields: The names that the function or `types=` expects in the header.
     """
-    lines = io.StringIO(_QUOTED_CELL.sub(_without_delimiters, sample), newline="").readlines()
-    tables = {delimiter: split_rows(lines, delimiter) for delimiter in _DELIMITERS if delimiter in sample}
+    lines = io.StringIO(sample, newline="").readlines()
+    tables = {
+        delimiter: [
+            row for row, _ in _records(lines, delimiter, is_padded=True) if not row or "".join(row).strip(BLANK)
+        ]
+        for delimiter in _DELIMITERS
+        if delimiter in sample or delimiter == ","
+    }
     tables = {delimiter: rows if is_complete else rows[:-1] or rows for delimiter, rows in tables.items() if rows}
     widths = {delimiter: len(columns or rows[0]) for delimiter, rows in tables.items()}
     expected = set(map(simplified_name, fields))
 
-    def score(delimiter: str) -> tuple[int, int]:
+    def score(delimiter: str) -> tuple[int, int, int]:
         rows = tables[delimiter]
         names = set() if columns else expected.intersection(map(simplified_name, rows[0]))
-        return len(names), -sum(len(row) != widths[delimiter] for row in rows)
+        misfits = sum(len(row) != widths[delimiter] for row in rows)
+        return len(names), -misfits, -"".join(map("".join, rows)).count('"')
 
-    scores = {delimiter: score(delimiter) for delimiter, rows in tables.items() if len(rows[0]) > 1}
+    scores = {delimiter: score(delimiter) for delimiter in tables}
+    scores = {one: found for one, found in scores.items() if len(tables[one][0]) > 1 or one == "," and found[0]}
     if not scores:  # the first row is the only column's name, or a title, which the reader of the header reports
         return next((one for one, rows in tables.items() if not columns and is_title(rows[0], rows[1:])), ",")
     best = [delimiter for delimiter in scores if scores[delimiter] == max(scores.values())]
@@ -63,14 +72,12 @@ def detect_quoting(lines: Iterable[str]) -> bool:
     """Return whether a tab-separated file quotes its cells, as spreadsheets do. Many databases export without quoting.
 
     If both readings fit, the file is quoted only if a program has evidently quoted it: it has a doubled quote mark or a
-    fully quoted row, or each quoted cell is on one line and needs its quotes.
+    fully quoted row, or it quotes only the cells that Excel would.
     """
     width = quoted_misfits = plain_misfits = 0
     has_proof, doubtful_cell = False, ""
-    for row, row_lines in _records(lines):
+    for row, row_lines in _records(lines, "\t"):
         text = "".join(row_lines)
-        if not text.strip(BLANK):
-            continue
         quoted = _QUOTED_BETWEEN_TABS.findall(text) if row and '"' in text else []
         is_fully_quoted = bool(quoted) and len(quoted) == sum(map(bool, row)) + quoted.count('""')
         if not width and is_fully_quoted:
@@ -82,7 +89,7 @@ def detect_quoting(lines: Iterable[str]) -> bool:
         for cell in quoted:
             has_proof |= '"' in cell[1:-1]
             # Excel and PALM, which end rows with CRLF, also quote for the sake of other delimiters.
-            is_needed = cell == '""' or text.endswith("\r\n") and len(row_lines) == 1 and needs_quotes(cell[1:-1])
+            is_needed = cell == '""' or text.endswith("\r\n") and "\r\n" not in cell and needs_quotes(cell[1:-1])
             doubtful_cell = doubtful_cell or ("" if is_needed else cell)
     if quoted_misfits != plain_misfits:
         return quoted_misfits < plain_misfits
@@ -123,12 +130,8 @@ def simplified_name(name: str) -> str:
     return re.sub(r"[\s_-]+", "_", name.strip().casefold())
 
 
-def _without_delimiters(quoted_cell: re.Match[str]) -> str:
-    return re.sub(rf'[{_DELIMITERS}\r\n"]', "", quoted_cell[0]) or "x"
-
-
-def _records(lines: Iterable[str]) -> Iterator[tuple[list[str], list[str]]]:
-    """Read tab-separated records with quoting, and yield the cells and lines of each. An invalid one has no cells."""
+def _records(lines: Iterable[str], delimiter: str, *, is_padded: bool = False) -> Iterator[tuple[list[str], list[str]]]:
+    """Read with quoting, and yield the cells and lines of each record but blank lines. An invalid one has no cells."""
     record_lines: list[str] = []
 
     def remembered() -> Iterator[str]:
@@ -136,12 +139,14 @@ def _records(lines: Iterable[str]) -> Iterator[tuple[list[str], list[str]]]:
             record_lines.append(line := line.lstrip("\ufeff"))
             yield line
 
-    reader = csv.reader(remembered(), delimiter="\t", strict=True)
+    reader = csv.reader(remembered(), delimiter=delimiter, skipinitialspace=is_padded, strict=True)
     while True:
         try:
-            yield next(reader), record_lines
+            row = next(reader)
         except csv.Error:
-            yield [], record_lines
+            row = []
         except StopIteration:
             return
+        if "".join(record_lines).strip(BLANK):
+            yield row, record_lines
         record_lines.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import json
 from datetime import UTC, date, datetime, time
@@ -52,11 +53,18 @@ def test_a_tsv_file_that_a_program_has_quoted_needs_no_option(content, cell, tmp
 def test_the_expected_names_or_the_option_choose_between_delimiters(tmp_path, caplog):
     content = "name;price, net\nbolt;0,5\n"
     assert records(tmp_path / "a.csv", content, types={"name": str}) == [{"name": "bolt", "price, net": "0,5"}]
+    assert records(tmp_path / "a.csv", "a|b\n1\n", types={"a|b": int}) == [{"a|b": 1}]
     assert not caplog.messages
     assert records(tmp_path / "a.csv", content) == [{"name;price": "bolt;0", "net": "5"}]
     assert "unless you pass delimiter=" in caplog.text
     with pytest.raises(ConnectorError, match=r"split at ';' or '\|': choose one with delimiter="):
         records(tmp_path / "a.csv", "a;b|c\n1;2|3\n")
+
+
+@pytest.mark.parametrize("cell", ['"x"', "two\nlines"])
+def test_the_comma_does_not_win_if_it_leaves_the_quotes_invalid(cell, tmp_path):
+    csv.writer(content := io.StringIO(), delimiter=";").writerows([["a", "b, c"], [cell, "1,5"]])
+    assert records(tmp_path / "a.csv", content.getvalue()) == [{"a": cell, "b, c": "1,5"}]
 
 
 def test_named_texts_are_missing_values(tmp_path):
