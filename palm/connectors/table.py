@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zlib
 from contextlib import contextmanager
+from functools import partial
 from itertools import groupby
 from typing import Any, Iterator, NamedTuple, Sequence
 
@@ -15,6 +16,7 @@ from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
 from palm.payloads.column_types import ColumnType
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect, Journal, Row, Transaction
 
 ID_COLUMN = "palm_id"
@@ -24,9 +26,10 @@ INFERRED = "PALM inferred this type from the first results, and may widen it"
 _MAX_POSTGRES_NAME_BYTES = 63
 _WIDENINGS = ("bigint", "double precision", "numeric")
 _COLUMNS = {
-    "sqlite": "SELECT name, upper(type), pk > 0, NULL, false FROM pragma_table_info(?)",
+    "sqlite": """SELECT name, upper(type), pk > 0, NULL, false, "notnull" AND dflt_value IS NULL AND NOT pk
+        FROM pragma_table_info(?)""",
     "postgresql": """SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
-        col_description(attrelid, attnum), attidentity = 'a'
+        col_description(attrelid, attnum), attidentity = 'a', attnotnull AND NOT atthasdef AND attidentity = ''
         FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
         WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
 }
@@ -39,6 +42,8 @@ class _Column(NamedTuple):
     comment: str | None
     is_identity: bool
     """Whether the column is GENERATED ALWAYS AS IDENTITY, so that it cannot be written."""
+    is_required: bool
+    """Whether a new row needs a value for the column."""
 
 
 class _Statement(NamedTuple):
@@ -110,10 +115,16 @@ class Table(Connector):
         return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: remember the SQL dialect and the job."""
+        """Internal: remember the job. With `key`, find the columns that a new row needs."""
         if self._database is not None:
             self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
         self._dialect, self._job = (self._database or job.journal).dialect, job
+        if self._key:
+            transaction = self._database.transaction() if self._database else job.journal.transaction(read_only=True)
+            with self._translating_errors(), transaction as tx:
+                columns = self._columns(tx).values()
+            required = {column.name.lower() for column in columns if column.is_required} - {ID_COLUMN}
+            self.needs_earlier = partial(_lacks_any, required) if required else None
 
     def close(self) -> None:
         """Internal: close the database connection."""
@@ -131,13 +142,17 @@ class Table(Connector):
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
         assert self._database is not None, "write_in writes to the journal's database"
+        with self._translating_errors(), self._database.transaction() as tx:
+            order = self._insert(tx, output, journal_tx=None)
+        order.save(None)  # if the process dies first, the job repeats this output before it writes another
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
         try:
-            with self._database.transaction() as tx:
-                order = self._insert(tx, output, journal_tx=None)
+            yield
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
-        order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
     @property
     def _sql_name(self) -> str:
@@ -346,3 +361,9 @@ class Table(Connector):
                 f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
             )
         return key
+
+
+def _lacks_any(columns: set[str], result: bytes) -> bool:
+    """Whether a result is a partial update, which fails unless an earlier message has created its row."""
+    row = decode_result(result, StringForm.OTHER)
+    return isinstance(row, dict) and not columns <= set(map(str.lower, row))

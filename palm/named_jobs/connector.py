@@ -6,7 +6,7 @@ Each source or sink is called from only one thread of the job, and its methods m
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
@@ -161,9 +161,11 @@ class Connector:
     Attributes:
         linger_s: How long results may wait in the journal's outbox table before they are written to this sink. A longer
             wait gives the sink fewer and larger writes.
+        needs_earlier: Internal: a function that says whether a result must wait for the results of earlier messages.
     """
 
     linger_s: float = 0.0
+    needs_earlier: Callable[[bytes], bool] | None = None
 
     def describe(self) -> str:
         """Return a description of the data that this connector reads or writes. A job refuses to continue if the

@@ -28,6 +28,7 @@ from palm.named_jobs.sender import SendOptions, reduce_all, send_all
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
+from palm.named_jobs.waiting_results import WaitingResults
 from palm.ports.journal import Transaction
 
 STREAM_KEEP_S = 7 * 86_400.0
@@ -288,7 +289,7 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
         # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
         can_rotate = spec.options.window is None and not any(kind.is_sink for kind in kinds)
         keeps_digits = bool(spec.sinks) and shared.types.has_untyped_results()
-        send_all(shared, spec.options, route, can_rotate, keeps_digits)
+        send_all(shared, spec.options, route, WaitingResults(shared, spec.sinks), can_rotate, keeps_digits)
 
 
 def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:

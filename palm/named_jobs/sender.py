@@ -25,6 +25,7 @@ from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import records_of
+from palm.named_jobs.waiting_results import WaitingResults
 from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
 from palm.wire.metadata import encode_metadata
@@ -233,8 +234,15 @@ def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs
     return [by_index.get(index, ()) for index in range(len(inputs.payloads))], segment.form
 
 
-def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate: bool, keeps_digits: bool) -> None:
-    """Send each input of a named job as soon as the input is available, and record each outcome immediately. The job's
+def send_all(
+    shared: SharedState,
+    options: SendOptions,
+    route: Route,
+    results: WaitingResults,
+    can_rotate: bool,
+    keeps_digits: bool,
+) -> None:
+    """Send each input of a named job as soon as the input is available, and pass each outcome to `results`. The job's
     route must have only stateless stages.
 
     With `keeps_digits`, a long number that a function has passed on as a float gets its digits back, and text that has
@@ -243,7 +251,7 @@ def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate
     originals: dict[int, bytes] = {}
 
     def read_inputs() -> Inputs | None:
-        inputs = shared.next_inputs()
+        inputs = results.next_inputs()
         if not keeps_digits or inputs is None:
             return inputs
         if shared.types.inherited_bytes() or shared.types.may_lose_digits(b" ".join(inputs.payloads)):
@@ -254,7 +262,7 @@ def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate
         is_due = max(segment.window_span, segment.explicit_id_count) >= ROTATE_AFTER_MESSAGES
         if not (can_rotate and is_due and shared.threads["sender"] < MAX_SEGMENTS):
             return read_inputs()
-        shared.spawn("sender", partial(send_all, shared, options, route, can_rotate, keeps_digits))
+        shared.spawn("sender", partial(send_all, shared, options, route, results, can_rotate, keeps_digits))
         return None
 
     def record(_: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
@@ -262,7 +270,7 @@ def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate
             payloads = [originals.pop(number, b"") for number in sequences]
             _warn_of_replaced_bytes(shared, endings, payloads)
             endings = list(map(partial(_with_digits, shared), endings, payloads))
-        shared.record(Progress(sequences, endings, form=segment.form))
+        results.record(Progress(sequences, endings, form=segment.form))
 
     if (inputs := read_inputs()) is not None:
         segment = Segment(shared, route, options, inputs, next_inputs)

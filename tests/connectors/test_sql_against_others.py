@@ -1,6 +1,7 @@
 """`Table` ends as SQL statements in source order do, and `Query` reads what PostgreSQL holds, under any settings."""
 
 import json
+import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from itertools import count
@@ -12,10 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import palm
 from palm import Client, Query, Table
+from palm.connectors.sql import UserDatabase
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output
+from palm.testing import simulate
 from tests.connectors.generation import generated
 from tests.connectors.test_sql import Database, db, read_with_restarts, write  # noqa: F401  # `db` is a fixture
 
@@ -91,6 +95,42 @@ def test_a_keyed_table_ends_like_updates_in_source_order(db, tmp_path, updates, 
         for sequence in sorted(retries):
             write_updates([sequence])
     assert not failed and db("SELECT * FROM t ORDER BY id") == db("SELECT * FROM expected ORDER BY id")
+
+
+class Customers(palm.RegisteredServer):
+    @palm.function(concurrency=8)
+    def wait(self, update: dict) -> dict:
+        time.sleep(update.pop("seconds"))
+        return update
+
+
+@generated(8)
+@given(st.lists(st.tuples(UPDATES, st.integers(0, 2)), min_size=3, max_size=8), st.booleans(), st.floats(0, 3))
+def test_a_partial_update_waits_for_the_message_that_creates_its_row(updates, is_in_journal, crash_at_s):
+    updates = [({"id": 1, "name": "Ann"}, 2), ({"id": 1, "city": "Oslo"}, 0), *updates]
+    expected, failures = {}, []
+    for sequence, (update, _) in enumerate(updates):
+        if update["id"] in expected or "name" in update:
+            expected[update["id"]] = expected.get(update["id"], {"city": None}) | update
+        else:
+            failures.append(sequence)
+    with simulate(Customers, name="customers") as sim:
+        url, client = None if is_in_journal else f"sqlite:///{sim.folder}/shop.db", sim.client()
+        database = UserDatabase(url) if url else sim.journal
+        with database.transaction() as tx:
+            tx.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT NOT NULL, city TEXT)")
+        sim.at(crash_at_s, lambda: sim.crash(client))
+        rows = [update | {"seconds": seconds} for update, seconds in updates]
+        run = client.run("job", rows, "customers.wait", into=Table("t", url=url, key="id"))
+        failed = {outcome.sequence for outcome in run.failures()}
+        with database.transaction() as tx:
+            stored = tx.execute("SELECT id, name, city FROM t ORDER BY id")
+    # A partial update that precedes its row's creation succeeds if it is slow enough, and then adds its city.
+    early = {updates[sequence][0]["id"] for sequence in set(failures) - failed}
+    assert failed <= set(failures)
+    assert [row for row in stored if row[0] not in early] == [
+        (id, row["name"], row["city"]) for id, row in sorted(expected.items()) if id not in early
+    ]
 
 
 @pytest.mark.parametrize(("name", "fits"), [("x" * 63, True), ("x" * 64, False), ("é" * 32, False)])
