@@ -144,7 +144,8 @@ class ColumnSurvey:
             member = self._members.get(name) or ColumnSurvey(member_type)
             if not is_final and member._column_type in ("json", MIXED):
                 raise NoCommonType
-            return member._type(is_final, is_exact=is_exact or member._column_type == "json")
+            found = member._type(is_final, is_exact=is_exact or member._column_type == "json")
+            return pyarrow.string() if found == _SCALARS["uuid"] else found  # pyarrow cannot build nested UUIDs
 
         if kinds <= _NUMBERS:
             return self._number_type(kinds, is_final)
@@ -160,7 +161,7 @@ class ColumnSurvey:
             return pyarrow.map_(pyarrow.int64() if members[0] == "int64" else pyarrow.string(), type_of("", members[1]))
         if kind == "struct" and not (is_exact and len(self._names) > 1):
             declared = column_type if isinstance(column_type, dict) else {}
-            if names := self._members or declared:
+            if names := list(self._members or declared if is_final else self._members | dict.fromkeys(declared)):
                 return pyarrow.struct({name: type_of(name, declared.get(name)) for name in names})
         if kind in _SCALARS or not self._kinds and kind != "struct":
             return _SCALARS.get(kind, pyarrow.null())

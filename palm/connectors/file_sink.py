@@ -104,7 +104,7 @@ class FileSink:
         from palm.connectors.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
 
         pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
-        files = WrittenFiles(self._location, pattern, self._scratch)
+        files = WrittenFiles(self._location, pattern, self._scratch, types)
         content = FolderSchema(self._job, self._location.url).encode(partial(typed_batches, [part], types), files)
         with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
             file.write(content)

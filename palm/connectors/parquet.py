@@ -13,7 +13,7 @@ import msgspec
 from palm.connectors.csv_writer import Rows
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.row_values import decode_result
+from palm.named_jobs.row_values import decode_result, typed_value
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, map_of
 from palm.payloads.declared import StringForm
@@ -180,14 +180,29 @@ def _unconvertible_column(row: Any, encode: Callable[[dict[str, Any]], object]) 
     return "the row cannot be converted to JSON"
 
 
-def read_parquet(file: BinaryIO) -> Iterator[tuple[Rows, ColumnType]]:
-    """Yield the JSON rows of a file that PALM has written, in batches, each with its column types."""
+def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
+    """Yield the JSON rows of a file that a job has written, in batches, each with its column types.
+
+    Release 0.4.0 wrote a dict as unmarked JSON text, or as a struct with None for each key that only other rows have.
+    The job's `result_types` identify such columns.
+    """
     parquet = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False)
-    columns = _Columns(parquet.schema_arrow, dict)
+    columns, results = _Columns(parquet.schema_arrow, dict), result_types if isinstance(result_types, dict) else {}
+    dicts = {name: results[name] for name in columns.types if kind_of(results.get(name)) == "json"}
+    texts = {name for name in dicts if columns.types[name] == "string"}
+    structs = {name for name in dicts if map_members(dicts[name]) and isinstance(columns.types[name], dict)}
+    types = columns.types | {name: dicts[name] for name in texts | structs}
     encode = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
     for batch in parquet.iter_batches(_BATCH_ROWS, use_threads=False):
-        rows = encode([_spell_out_floats(columns.with_objects(row)) for row in batch.to_pylist()])
-        yield decode_result(rows, StringForm.OTHER, [columns.types]), columns.types
+        rows = [_spell_out_floats(columns.with_objects(row)) for row in batch.to_pylist()]
+        for row in rows:
+            row.update((name, typed_value(row[name], "json[text]")) for name in texts)
+            row.update((name, _without_nulls(row[name])) for name in structs if row[name])
+        yield decode_result(encode(rows), StringForm.OTHER, [types]), types
+
+
+def _without_nulls(struct: dict[str, Any]) -> dict[str, Any]:
+    return {key: item for key, item in struct.items() if item is not None}
 
 
 def _spell_out_floats(value: Any) -> Any:

@@ -59,6 +59,7 @@ class WrittenFiles(NamedTuple):
     location: Location
     pattern: str
     scratch: str
+    types: ColumnType
 
     def read_all(self) -> Batches:
         return chain.from_iterable(self._read(file.name) for file in self.location.matches(self.pattern))
@@ -70,7 +71,7 @@ class WrittenFiles(NamedTuple):
 
     def _read(self, name: str) -> Batches:
         with self.location.open_for_reading(name) as file:
-            yield from read_parquet(file)
+            yield from read_parquet(file, self.types)
 
 
 class FolderSchema:

@@ -82,7 +82,7 @@ def write_file(
     def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
         if open_existing is not None:
             with open_existing() as existing:
-                yield from read_parquet(existing)
+                yield from read_parquet(existing, types)
         yield from typed_batches(parts, types)
 
     def csv_batches() -> Iterator[Rows]:

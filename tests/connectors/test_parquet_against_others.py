@@ -18,6 +18,7 @@ from palm import Files, RegisteredServer
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import Output
+from palm.payloads.column_types import type_of_hint
 from palm.testing import simulate
 from tests.connectors.generation import generated
 from tests.connectors.test_sql_against_others import new_job
@@ -146,11 +147,14 @@ def test_files_that_each_have_their_own_schema_get_the_common_one(tmp_path):
     """Release 0.4.0 wrote such files, and kept no schema in the journal."""
     with closing(open_journal(str(tmp_path / "journal.db"))) as journal:
         (sink := Files(tmp_path / "{id}.parquet")).open(job := new_job(journal))
-        for id, price in enumerate([Decimal(25), Decimal("0.5")]):
-            table = pyarrow.Table.from_pylist([{"id": id, "price": price}])
+        old_rows = [(Decimal(25), {"a": 1, "b": None}), (Decimal("0.5"), "{}")]
+        for id, (price, stock) in enumerate(old_rows):
+            table = pyarrow.Table.from_pylist([{"id": id, "price": price, "stock": stock}])
             pyarrow.parquet.write_table(table, tmp_path / f"{job.token}-{id}.parquet")
-        sink.write(Output("2", ["2"], [b'{"id": 2, "price": "19.99"}'], types={"price": "decimal"}))
-    assert [row["price"] for row in read_with_duckdb(tmp_path)] == [25, Decimal("0.5"), Decimal("19.99")]
+        result = b'{"id": 2, "price": "19.99", "stock": {"c": 3}}'
+        sink.write(Output("2", ["2"], [result], types=type_of_hint(Product)))
+    rows = [(row["price"], row["stock"]) for row in read_with_duckdb(tmp_path)]
+    assert rows == [(25, {"a": 1}), (Decimal("0.5"), {}), (Decimal("19.99"), {"c": 3})]
 
 
 def test_wide_numbers_of_a_source_fit_every_file(tmp_path):

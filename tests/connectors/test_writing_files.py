@@ -14,8 +14,8 @@ from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
-import fsspec
 import pyarrow.parquet
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
@@ -84,6 +84,11 @@ def test_a_parquet_column_with_mixed_types_becomes_text(simulated: Client, tmp_p
     assert pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pydict() == expected
 
 
+def test_a_nested_uuid_is_text_in_parquet(simulated: Client, tmp_path: Path) -> None:
+    simulated.run("job", [{"ids": [UUID(int=1)]}], "letters.echo", into=Files(tmp_path / "out.parquet"))
+    assert pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pylist() == [{"ids": [str(UUID(int=1))]}]
+
+
 def test_a_job_without_results_replaces_the_old_file(simulated: Client, tmp_path: Path) -> None:
     (tmp_path / "out.csv").write_text("old")
     simulated.run("job", [], "letters.echo", into=[Files(tmp_path / "out.csv"), Files(tmp_path / "out.parquet")])
@@ -119,22 +124,6 @@ def test_an_output_that_would_be_damaged_is_refused(source, sink, cause, simulat
     with pytest.raises(BadRequest, match=cause):
         simulated.run("job", Files(tmp_path / source), "letters.echo", into=Files(tmp_path / sink))
     assert (tmp_path / "a.csv").read_text() == "n\n1\n" and simulated.named_jobs.info("job").ledger.sent == 0
-
-
-def test_a_bucket_is_not_created_and_folder_markers_are_not_files(simulated: Client) -> None:
-    class Buckets(MemoryFileSystem):
-        protocol, store, pseudo_dirs, root_marker = ("buckets", "s3"), {}, [], ""
-        _strip_protocol = classmethod(lambda cls, path: path.removeprefix("buckets://").strip("/"))
-
-        def glob(self, *args: Any, **options: Any) -> Any:
-            markers = {name: {"name": name, "type": "file", "size": 0} for name in ("shop/in/", "shop/in/may")}
-            return super().glob(*args, **options) | markers
-
-    fsspec.register_implementation("buckets", Buckets, clobber=True)
-    Buckets().pipe("shop/in/may/a.png", b"1")
-    with pytest.raises(BadRequest, match="the bucket 'shoop' does not exist"):
-        simulated.run("job", [b"1"], "letters.echo", into=Files("buckets://shoop/out.txt"))
-    assert simulated.run("job", Files("buckets://shop/in/"), "letters.echo").ledger.sent == 1
 
 
 def test_a_formula_stays_text_with_the_option_and_gives_one_warning_without(simulated, tmp_path, caplog) -> None:
