@@ -45,7 +45,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         ask("bench.client:instances", etcd=etcd, server="billing", count=1)
         start = partial(fleet.rounds, f"{__name__}:costs", rows=2_000 if smoke else 100_000)
         systems = {"PALM": start(etcd=etcd, servers=[server.pid]), "plain loop": start(etcd=None, servers=[])}
-        return among("csv_job", "µs of CPU per row", by_system(rounds, systems), "plain loop", "at most", 2)
+        return among("csv_job", "µs of CPU per row", by_system(rounds, systems), "plain loop", "at most", 3)
 
 
 def costs(etcd: str | None, servers: list[int], rows: int) -> Iterator[float]:

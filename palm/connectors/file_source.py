@@ -156,13 +156,16 @@ class FileSource:
         while len(records) < count and size < free_bytes and not self._current.is_at_end:
             block = reader.read(count - len(records), free_bytes - size)
             self._current.is_at_end = not block
-            for line, record in block.items():
+            lines, values = list(block), list(block.values())
+            is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
+            for index, line in enumerate(lines[:1] if is_consecutive else lines, len(records)):
                 if line != next_line or line is None:
-                    self._line_jumps[len(records)] = line
-                next_line = line and line + 1
-                records.append(record)
-                payload = record if isinstance(record, bytes) else record.raw
-                size += len(payload)
+                    self._line_jumps[index] = line
+                next_line = line and (lines[-1] if is_consecutive else line) + 1
+            records += values
+            payloads = [record.raw if isinstance(record, Unreadable) else record for record in values]
+            size += sum(map(len, payloads))
+            for payload in payloads:
                 checksum = zlib.crc32(payload, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
+from functools import lru_cache
 from itertools import chain
-from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
+from typing import Any, BinaryIO, Callable, ContextManager, Iterator, Sequence
 
 import msgspec
 
@@ -99,10 +100,32 @@ def write_file(
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
-    elif names := list(dict.fromkeys(chain.from_iterable(chain.from_iterable(csv_batches())))):
+    elif names := _column_names(csv, open_existing, parts):
         file.write(csv.format_header(names).encode())
         for rows in csv_batches():
             file.write(csv.format_rows(names, rows).encode())
+
+
+def _column_names(csv: CsvWriter, open_existing: Opener | None, parts: Sequence[Opener]) -> list[str]:
+    """Return the names of all fields, in the order in which they first appear."""
+    names: dict[str, None] = {}
+    if open_existing is not None:
+        with open_existing() as existing:
+            names = dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), [])))
+    for lines in _batches_of_lines(parts):
+        try:  # much faster than decoding the rows
+            _decoder_for(tuple(names)).decode_lines(lines)
+        except ValueError:
+            names |= dict.fromkeys(chain.from_iterable(decode_rows(lines)))
+    return list(names)
+
+
+@lru_cache(maxsize=16)
+def _decoder_for(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that raises ValueError for an object with any other field."""
+    renamed = {f"field_{index}": name for index, name in enumerate(names)}
+    fields = [(field, msgspec.Raw, None) for field in renamed]
+    return msgspec.json.Decoder(msgspec.defstruct("Row", fields, rename=renamed, forbid_unknown_fields=True, gc=False))
 
 
 def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from typing import Any, Callable, Sequence
 
 import msgspec
@@ -12,7 +13,7 @@ from palm.named_jobs.connector import Connector, JobContext, Output, Sink
 from palm.named_jobs.iterable_sources import description_of
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
-from palm.named_jobs.records import pack_error, result_ids
+from palm.named_jobs.records import pack_error, result_ids, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.shared_state import SharedState
 from palm.payloads.declared import StringForm
@@ -50,18 +51,14 @@ def write_isolating_rejections(
 
 
 def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState) -> Output:
-    ids: list[str] = []
-    payloads: list[bytes] = []
-    sequences: list[Any] = []
-    for message in messages:
-        if isinstance(results := message.results, bytes):
-            ids.append(message.id)
-            payloads.append(results)
-            sequences.append(message.sequence)
-        else:
-            ids += result_ids(message.id, len(results))
-            payloads += results
-            sequences += [message.sequence] * len(results)
+    ids = [message.id for message in messages]
+    sequences: list[Any] = [message.sequence for message in messages]
+    payloads: list[Any] = [message.results for message in messages]
+    if set(map(type, payloads)) != {bytes}:
+        groups = list(map(results_of, payloads))
+        ids = [one for message_id, group in zip(ids, groups, strict=True) for one in result_ids(message_id, len(group))]
+        sequences = [sequence for sequence, group in zip(sequences, groups, strict=True) for _ in group]
+        payloads = list(chain.from_iterable(groups))
     is_ordered = shared.is_stateful or None in sequences
     return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences)
 
