@@ -7,8 +7,9 @@ import { varint, Writer } from "./wire.js";
 /** The values of Outcome in protos/worker.proto. */
 const [RESULT, FAILED, NONE, SEVERAL, EXPIRED] = [0, 1, 2, 3, 4];
 const EMPTY = new Uint8Array();
-/** A larger result, and every later one, is sent only with the call's outcome. */
+/** For an instance of release 0.4.0 or earlier, a larger result and all later ones are sent only with the call's outcome. */
 const MAX_STREAMED_BYTES = 64 << 10;
+const WITH_LARGE_STREAMED_RESULTS = 2;
 
 /** A result of a SourceServer for one branch of the route. */
 export class Output {
@@ -125,7 +126,7 @@ async function collect(results, encoding, { worker, work, first }, mayStream) {
     if (hasBranches) {
       encoded.bytes(2, encodeResult(result.branch));
     }
-    isStreaming &&= !hasBranches && data.length <= MAX_STREAMED_BYTES;
+    isStreaming &&= !hasBranches && (data.length <= MAX_STREAMED_BYTES || worker.settings.revision >= WITH_LARGE_STREAMED_RESULTS);
     if (isStreaming) {
       await worker.sendResult(new Writer().bytes(1, work.reference(first.index)).number(2, count).bytes(3, data));
     }

@@ -6,6 +6,7 @@ import java.time.*;
 import java.util.*;
 import java.util.concurrent.CompletionException;
 import java.util.function.Consumer;
+import java.util.stream.Stream;
 
 /** The Java server of test_behaviours.py, or with the URLs of gateways as arguments, its Java client. */
 public class Table implements Lifecycle {
@@ -40,6 +41,11 @@ public class Table implements Lifecycle {
         } catch (PalmException error) {
             throw new CompletionException(error);
         }
+    }
+
+    @PalmFunction
+    public Stream<String> breaks(int size) {
+        return Stream.of("a", "b".repeat(size), "c", "").map(result -> result.isEmpty() ? raises("no more") : result);
     }
 
     @PalmFunction

@@ -41,6 +41,13 @@ public class Typed {
             return value + "!";
         }
 
+        /** This method and the next cannot be served, but are not public. */
+        @PalmFunction
+        private void forgotten(byte[] payload) {}
+
+        @PalmFunction(name = "upper")
+        void shadow(byte[] payload) {}
+
         @PalmFunction
         byte[] hidden(byte[] payload) {
             return payload;

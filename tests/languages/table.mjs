@@ -16,6 +16,10 @@ const functions = {
   calls: text(calls),
   wraps: text((route, message) => calls(route, message).catch((cause) => fail(new Error("outer", { cause: new Error("inner", { cause }) })))),
   gathers: text((route, message) => Promise.any([calls(route, message)])),
+  *breaks(size) {
+    yield* ["a", "b".repeat(Number(size)), "c"];
+    throw new RangeError("no more");
+  },
   number: { takes: "json", returns: "json", run: (value) => value },
   waits: text((delay, { tries }) => (tries === 1 ? fail(new Retry("later", { delayMs: Number(delay) })) : String(tries)), {
     retries: 1,

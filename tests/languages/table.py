@@ -30,6 +30,10 @@ class Table(palm.RegisteredServer):
         except palm.PalmError as error:
             raise ExceptionGroup("several", [error]) from None
 
+    def breaks(self, size: int):
+        yield from [b"a", b"b" * size, b"c"]
+        raise ValueError("no more")
+
     def number(self, value: int) -> int:
         return value
 

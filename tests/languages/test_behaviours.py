@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import pytest
 
-from palm import Client, PalmError
+from palm import Client, HandlerFailed, PalmError
 from palm.process.in_simulator import simulated
 from palm.testing import simulate
 from tests.gateway.conftest import gateway
@@ -168,6 +168,14 @@ def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: 
     with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
         sim.serve(Back, name="back")
         check_table(partial(in_python, sim.client(timeout=60)), "table", lambda: sim.now)
+
+
+def test_stream_has_every_result_that_precedes_an_error(deployment: Deployment, server: str) -> None:
+    received = []
+    with Client(deployment.cluster.endpoint, timeout=60) as client, pytest.raises(HandlerFailed, match="no more"):
+        for result in client.stream(f"{server}.breaks", 100_000):
+            received.append(len(result))
+    assert received == [1, 100_000, 1]
 
 
 def test_failed_task_has_the_error_of_a_call(perform: Perform, server: str) -> None:

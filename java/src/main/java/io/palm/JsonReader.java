@@ -51,7 +51,7 @@ final class JsonReader {
             ObjectReader reader = mapper.readerFor(mapper.constructType(type)).without(DeserializationFeature.FAIL_ON_TRAILING_TOKENS);
             bound = current = new Bound(mapper, reader);
         }
-        return current.reader().withAttribute(JsonSyntax.Parser.class, parser).readValue(parser);
+        return (parser.hasMarks() ? current.reader().withAttribute(JsonSyntax.Parser.class, parser) : current.reader()).readValue(parser);
     }
 
     /** Applies a step to a text that must hold exactly one value. */

@@ -65,6 +65,10 @@ final class JsonSyntax {
             marked = source.contains(UTF8_MARK) ? Collections.newSetFromMap(new IdentityHashMap<>()) : null;
         }
 
+        boolean hasMarks() {
+            return marked != null;
+        }
+
         /** Returns the bytes that a string of this source stands for. */
         byte[] bytesOf(String text) {
             return marked != null && marked.contains(text) ? text.getBytes(StandardCharsets.UTF_8) : parseBytes(text);

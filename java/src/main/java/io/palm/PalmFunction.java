@@ -11,7 +11,8 @@ import java.lang.annotation.Target;
  * {@link Iterable}, {@code Iterator} or {@code Stream} for several results, or null for no result. A caller
  * that uses {@link PalmClient#stream} gets each result as soon as it is produced.
  *
- * <p>The server does not start if such a method is private, shares its name with another, or has unsupported types.
+ * <p>A method cannot be served if it is private, shares its name with another, or has unsupported types. If it is
+ * public, the server then does not start.
  */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)

@@ -7,7 +7,7 @@ import java.util.function.Consumer;
 
 /** Encodes the results of one message as the function produces them, and streams them if the caller asked for that. */
 final class ResultCollector implements Consumer<Object> {
-    /** A larger result, and every later one, is sent only with the call's outcome. */
+    /** For an instance of release 0.4.0 or earlier, a larger result and all later ones are sent only with the call's outcome. */
     private static final int MAX_STREAMED_BYTES = 64 << 10;
 
     /** Stops a function that has more results than the instance accepts. The instance then reports the limit. */
@@ -53,7 +53,7 @@ final class ResultCollector implements Consumer<Object> {
         if (result instanceof Output output) {
             results.bytes(2, output.branch().getBytes(StandardCharsets.UTF_8));
         }
-        isStreaming &= !hasBranches && encoded.length <= MAX_STREAMED_BYTES;
+        isStreaming &= !hasBranches && (encoded.length <= MAX_STREAMED_BYTES || worker.settings().revision() >= Settings.WITH_LARGE_STREAMED_RESULTS);
         if (isStreaming) {
             worker.connection.send(InstanceConnection.YIELDED, new Writer().message(1, work.reference()).number(2, count).bytes(3, encoded));
         }

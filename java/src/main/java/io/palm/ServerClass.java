@@ -44,11 +44,17 @@ final class ServerClass {
         }
     }
 
-    /** Returns the functions by name. Throws an IllegalArgumentException that lists every method that cannot be served. */
+    /**
+     * Returns the functions by name. Throws an IllegalArgumentException that lists every method that cannot be served,
+     * if one of them is public. Others cause only a warning, because release 0.2.0 ignored them.
+     */
     Map<String, Function> functions(Object server) {
         Map<String, Function> functions = new LinkedHashMap<>();
         List<String> problems = new ArrayList<>();
-        for (Method method : annotatedMethods()) {
+        boolean isFatal = false;
+        List<Method> methods = annotatedMethods();
+        methods.sort(Comparator.comparing(method -> !Modifier.isPublic(method.getModifiers()))); // so a public method keeps its name
+        for (Method method : methods) {
             try {
                 if (Modifier.isPrivate(method.getModifiers())) {
                     throw new IllegalArgumentException("it is private: make it public, or remove @PalmFunction");
@@ -59,11 +65,13 @@ final class ServerClass {
                 }
             } catch (IllegalArgumentException error) {
                 problems.add("cannot serve " + method.getDeclaringClass().getSimpleName() + "." + method.getName() + ": " + error.getMessage());
+                isFatal |= Modifier.isPublic(method.getModifiers());
             }
         }
-        if (!problems.isEmpty()) {
+        if (isFatal || functions.isEmpty() && !problems.isEmpty()) {
             throw new IllegalArgumentException(String.join("; ", problems));
         }
+        problems.forEach(problem -> System.err.println("palm: " + problem));
         return functions;
     }
 

@@ -7,6 +7,7 @@ import java.nio.file.Path;
 record Settings(Path db, long revision, long maxResults, long maxResultsBytes) {
     /** The first revision of the protocol with maxBackoff, rate and the delay of a {@link Retry}. */
     static final int WITH_RETRY_OPTIONS = 2;
+    static final int WITH_LARGE_STREAMED_RESULTS = 2;
 
     static Settings read(Reader reader) {
         Path db = null;
