@@ -1,0 +1,126 @@
+"""The table of PALM's shortcuts, each with a switch and a use counter, and a recorder of users' executions.
+
+Both the test's process and the generated servers import this module.
+"""
+
+import sys
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+
+import palm
+from palm.core.client.fast_path import ClientFastPath
+from palm.core.reduction.folding import Folding
+from palm.core.server.fast_path import ServerFastPath
+from palm.core.server.forwarder import Forwarder
+from palm.net.threads import executor
+from palm.net.threads.shared_loop import SharedLoop
+from palm.runtime.fast_path import IdleFastPath
+from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.runtime.user_code.queues import fold
+from palm.runtime.user_code.results.outcomes import Outcomes
+
+SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and may always return None
+    "client's single call": [(ClientFastPath, "start_call"), (ClientFastPath, "end_call"), (ClientFastPath, "handle")],
+    "server's single message": [(ServerFastPath, "handle"), (Forwarder, "_send_single")],
+    "unrecorded message": [(IdleFastPath, "try_handle")],
+    "borrowed loop": [(SharedLoop, "borrow")],
+    "unchecked bytes": [(Outcomes, "passes_bytes_through")],
+}
+NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush"]
+ON: set[str] = set(NAMES)
+USED: Counter[str] = Counter()
+EXECUTIONS: list[list] = []
+HOLD = b"777"
+"""The payload whose execution creates the file `HELD`, and then waits until its message is cancelled."""
+HELD = ""
+
+
+def install(patch) -> None:
+    """Add the switches with `patch`, which is like `setattr`."""
+
+    def switched(name, method):
+        def wrapper(*arguments):
+            result = method(*arguments) if name in ON else None
+            USED[name] += bool(result)
+            return result
+
+        return wrapper
+
+    def share_table(call, previous):
+        continue_from(call, previous)
+        return call._folding is previous._folding
+
+    def call_on_loop(self, callback):
+        is_flush = getattr(callback, "__name__", "") == "deliver"
+        (flush if is_flush else send)(self, callback)
+
+    for name, methods in SHORTCUTS.items():
+        for owner, method in methods:
+            patch(owner, method, switched(name, getattr(owner, method)))
+    continue_from, send = fold.FoldCall.continue_from, executor.ThreadExecutor._call_on_loop
+    flush = switched("early flush", lambda *arguments: send(*arguments) or True)
+    patch(fold.FoldCall, "continue_from", switched("shared table", share_table))
+    open_keys, wait = Folding.open_keys, fold.FoldCall._report_all_but_last
+    patch(Folding, "open_keys", lambda *arguments: open_keys(*arguments) if "waiting table" in ON else 0)
+    patch(fold.FoldCall, "_report_all_but_last", lambda call: USED.update(["waiting table"]) or wait(call))
+    patch(executor.ThreadExecutor, "_call_on_loop", call_on_loop)
+    patch(executor, "FLUSH_INTERVAL_NS", 0)
+    patch(fold, "MIN_KEYS_TO_WAIT", 1)
+    patch(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
+
+
+def switch(names: list[str]) -> None:
+    ON.intersection_update(names)
+    ON.update(names)
+
+
+def _record(frame, event, _) -> None:
+    """Record the start of a generated function. A profiler does this, so that the function can be any code at all."""
+    code = frame.f_code
+    if event != "call" or not code.co_name.startswith("generated") or frame.f_lineno != code.co_firstlineno:
+        return
+    work, thread = CURRENT.get(), threading.current_thread().name
+    payloads = [frame.f_locals[name] for name in code.co_varnames[1 : code.co_argcount]]
+    payloads = payloads[0] if isinstance(payloads[0], list) else payloads
+    texts = [payload.decode() if isinstance(payload, bytes) else str(payload) for payload in payloads]
+    messages = [Envelope(one, one.index) for one in work.together or [work]]
+    kind = "main" if thread == "MainThread" else "async" if thread.endswith("async") else thread.rstrip("0123456789")
+    EXECUTIONS.append([texts, [message.sequence for message in messages], kind])
+    if texts == [HOLD.decode()]:
+        Path(HELD).touch()
+        until = time.monotonic() + 20
+        while not messages[0].cancelled and time.monotonic() < until:
+            time.sleep(0.001)
+
+
+def prepare_server() -> None:
+    install(setattr)
+    threading.setprofile(_record)
+    sys.setprofile(_record)
+
+
+class Controls:
+    """The functions through which the test operates a generated server."""
+
+    def switch(self, names: list[str]) -> dict[str, int]:
+        switch(names)
+        return USED
+
+    def take_executions(self, _) -> list[list]:
+        executions = EXECUTIONS[:]
+        EXECUTIONS.clear()
+        return executions
+
+
+class ReducerControls:
+    """`Controls` for a reducer, whose functions take two payloads."""
+
+    @palm.function(codec="json")
+    def switch(self, names, _):
+        return Controls.switch(self, names)
+
+    @palm.function(codec="json")
+    def take_executions(self, one, _):
+        return Controls.take_executions(self, one)
