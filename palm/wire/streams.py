@@ -83,6 +83,8 @@ class Reply(msgspec.Struct, gc=False):
     times_us: list[int] = []
     results: list[bytes | tuple[bytes, ...]] = []
     states: list[bytes | None] = []
+    took_ns: int | None = None
+    """How long the server spent on the events, or None if it runs release 0.4.0 or earlier."""
     next_raises: bool = False
 
 

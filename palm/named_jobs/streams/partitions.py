@@ -23,10 +23,10 @@ from palm.wire.source_record import NO_RECORD, Record
 from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
-WAIT_PER_PARTITION_S = 0.004
-"""The target waiting time per partition. A batch of events is split into partitions that are sent in parallel. To
-choose the number of partitions, the client measures how long the previous batch waited for the server, and divides that
-time by this value.
+WORK_PER_PARTITION_S = 0.004
+"""The target amount of work per partition. A batch of events is split into partitions that are sent in parallel. Their
+number is the time that the servers spent on the previous batch, divided by this value. The client's own waiting time
+would be a poor measure, because it grows with the number of partitions.
 
 Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
 workers.
@@ -108,17 +108,16 @@ class PartitionedSender:
         return max(self._partition_counts[operation], 3 * len(events) // (2 * MAX_REQUEST_EVENTS))
 
     def _run(self, operation: Operation, groups: list[list[Event]]) -> None:
-        partitions, waited_s = [_Partition(operation, events) for events in groups if events], 0.0
+        partitions, work_s = [_Partition(operation, events) for events in groups if events], 0.0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
             ids = [partition.sent[0].id for partition in partitions]
             endings = self._send(operation, ids, [partition.payload for partition in partitions])
-            waited_s += time.monotonic() - sent_at
+            share_s = (time.monotonic() - sent_at) / len(partitions)
             for partition, ending in zip(partitions, endings, strict=True):
                 partition.on_ending(ending)
-        self._partition_counts[operation] = max(
-            MIN_PARTITIONS, min(MAX_PARTITIONS, int(waited_s / WAIT_PER_PARTITION_S))
-        )
+                work_s += share_s if partition.took_ns is None else partition.took_ns / 1e9
+        self._partition_counts[operation] = max(MIN_PARTITIONS, min(MAX_PARTITIONS, int(work_s / WORK_PER_PARTITION_S)))
 
 
 class _Partition:
@@ -126,6 +125,8 @@ class _Partition:
         self.sent: list[Event] = []
         """The events of the request in flight."""
         self.payload = b""
+        self.took_ns: int | None = None
+        """The time that the server has reported for its latest reply."""
         self._operation = operation
         self._events = events
         self._next = 0
@@ -193,5 +194,6 @@ class _Partition:
             for event, time_us in zip(self.sent, reply.times_us, strict=False):
                 event.time_us = time_us
         self._next += reply.answered
+        self.took_ns = reply.took_ns
         if reply.next_raises:
             self._isolate_until = self._next + 1

@@ -113,7 +113,8 @@ class _Call:
         self.reply = Reply(states=request.states)
         self.results_bytes = self.used_slots = 0
         self._work = work
-        self._stop_at = work.now() + budget_ns
+        self._began_at = work.now()
+        self._stop_at = self._began_at + budget_ns
 
     def events(self) -> Iterator[int]:
         """Yield the index of each event to handle. An event is counted as handled when the caller advances the
@@ -133,7 +134,7 @@ class _Call:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        self._work.event_id = ""
+        self._work.event_id, self.reply.took_ns = "", self._work.now() - self._began_at
         self.reply.next_raises = isinstance(error, Exception) and len(self.request.events) > 1
         return self.reply.next_raises
 

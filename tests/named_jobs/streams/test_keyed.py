@@ -15,6 +15,7 @@ import palm
 from palm import DeadLettered, HandlerFailed, KeyedServer, MessageFailed, ReduceServer, RegisteredServer, SourceServer
 from palm.errors import BadRequest
 from palm.named_jobs import runner
+from palm.named_jobs.streams.partitions import MIN_PARTITIONS, PartitionedSender
 from palm.named_jobs.streams.sender import MIN_BATCH
 from palm.testing import simulate
 
@@ -87,6 +88,15 @@ def test_keys_of_the_next_batch_are_fetched_ahead_and_only_once() -> None:
         assert results(run) == [[n] for n in range(1, 21)] + [[]] + [[n] for n in range(21, 61)]
     assert [call for call in calls if call[1] in words and calls.count(call) > 1] == []
     assert calls.index(("key", words[MIN_BATCH])) < calls.index(("update", words[MIN_BATCH - 1]))
+
+
+def test_fast_function_gets_few_requests_however_slow_the_round_trip(monkeypatch) -> None:
+    """More partitions would only add to the time that the client waits."""
+    counts, run = [], PartitionedSender._run
+    monkeypatch.setattr(PartitionedSender, "_run", lambda self, *call: counts.append(len(call[1])) or run(self, *call))
+    with simulate(Seen, name="seen", service_s=0.01) as sim:
+        assert sim.client().run("words", [f"{n}" for n in range(600)], "seen.update").ledger.failed == 0
+    assert max(counts[-4:]) <= MIN_PARTITIONS < max(counts[:-4])
 
 
 def test_commit_waits_until_the_next_batch_has_been_sent(monkeypatch) -> None:
