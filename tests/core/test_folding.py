@@ -18,6 +18,7 @@ from palm.core.reduction.folding import (
     Folding,
     PartsJoin,
     Span,
+    UserCode,
     UserCodeError,
     collapse_spans,
     dispatched_ids,
@@ -37,8 +38,12 @@ def joined(one: bytes, other: bytes) -> bytes:
     return one + other
 
 
+def user_code(function, key=None, check_first=None) -> UserCode:
+    return UserCode(function, key, check_first, bytes, bytes, 1 << 20)
+
+
 def folding(every: int = 0, limit_bytes: int = 1 << 20) -> Folding:
-    return Folding(joined, lambda payload: payload[:1], every=every, limit_bytes=limit_bytes)
+    return Folding(user_code(joined, lambda payload: payload[:1]), every=every, limit_bytes=limit_bytes)
 
 
 def table_of(partial) -> list[FoldEntry]:
@@ -71,7 +76,7 @@ def test_group_boundary_or_a_full_table_ends_a_partial_result() -> None:
 
 def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limits are the length of a span and the number of keys."""
-    made = Folding(lambda _, latest: latest, None, every=0, limit_bytes=18)
+    made = Folding(user_code(lambda _, latest: latest), every=0, limit_bytes=18)
     for sequence in range(9):
         made.add(sequence, [b"x"])
     assert spans(made) == [(0, 9)]
@@ -100,7 +105,7 @@ def test_message_that_fails_to_fold_contributes_nothing() -> None:
 
 def test_value_is_validated_before_it_is_first_folded() -> None:
     """It may stay the only value for its key."""
-    made = Folding(joined, None, every=0, limit_bytes=17, check=int)
+    made = Folding(user_code(joined, None, int), every=0, limit_bytes=17)
     made.add(0, [b"1"])
     made.add(1, [b"x"])
     with pytest.raises(UserCodeError):
@@ -122,7 +127,7 @@ def test_message_fails_only_if_the_others_combine_without_it(amounts: list[objec
         return one + other if reduce(operator.add, sum_of) else b""
 
     calls: list[tuple[bytes, bytes]] = []
-    made = Folding(add, None, every=0, limit_bytes=1 << 20)
+    made = Folding(user_code(add), every=0, limit_bytes=1 << 20)
     for sequence in range(len(amounts)):
         made.add(sequence, [bytes([sequence])])
     failed = made.settle()

@@ -16,7 +16,7 @@ from palm.core.client.node import ClientNode
 from palm.core.effect import Invoke
 from palm.core.event import Consumed, Finished, InstanceUp, JobSpec, Opened, SourceEnded
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
-from palm.core.reduction.folding import Folding, Span, fold_tables
+from palm.core.reduction.folding import Folding, Span, UserCode, fold_tables
 from palm.core.server.node import ServerNode
 from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_partial, encode_parts, encode_table
@@ -109,7 +109,7 @@ class Reductions(System):
     def fold(self, rows: dict[int, Payload], tables: bool) -> dict[int, tuple[int, Payload, int]]:
         """Fold all messages that a reducer holds, from any batch, and return the outcome of each."""
         outcomes: dict[int, tuple[int, Payload, int]] = {}
-        folding = Folding(joined, key_of, every=self.every, limit_bytes=1 << 20)
+        folding = Folding(UserCode(joined, key_of, None, bytes, bytes, 1 << 20), every=self.every, limit_bytes=1 << 20)
         for sequence in sorted(rows):
             payload = rows[sequence]
             assert isinstance(payload, bytes)
@@ -117,7 +117,7 @@ class Reductions(System):
                 table = encode_table(fold_tables(decode_tables(payload), joined, lambda user_error, key: b""))
                 outcomes[sequence] = (Span(sequence, 1), table, Status.FOLDED)
             else:
-                folding.add([(sequence, [payload])])
+                folding.add(sequence, [payload])
         for run in folding.partials:
             outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span_from(0).sequences)
             outcomes[run.first] = (run.span_from(0), encode_partial(run), Status.FOLDED)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import Callable, Collection, Generic, NamedTuple, Sequence, TypeVar
+from typing import Any, Callable, Collection, Generic, NamedTuple, Sequence, TypeVar
 
 import msgspec
 
@@ -136,6 +136,25 @@ class PartialResult:
         del self.firsts[key_count:]
 
 
+class UserCode(NamedTuple):
+    """The functions of a reducer. They run for every payload, so they are called without a wrapper, and only an unusual
+    result is passed to `checked_key` or `checked_value`.
+    """
+
+    function: Callable[[bytes, bytes], Any]
+    key: Callable[[bytes], Any] | None
+    check_first: Callable[[bytes], object] | None
+    """Raises if the first payload of a key has the wrong type. `function` may never get to see that payload."""
+    checked_key: Callable[[Any], Key]
+    checked_value: Callable[[Any], bytes]
+    max_value_bytes: int
+
+    def combine(self, left: bytes, right: bytes) -> bytes:
+        is_interruptible = True  # noqa: F841  # see `signal_guard`
+        value = self.function(left, right)
+        return value if type(value) is bytes and len(value) <= self.max_value_bytes else self.checked_value(value)
+
+
 class Suspects(Generic[Error]):
     """The messages whose value the reduce function refused to add to the earlier values of its key.
 
@@ -184,30 +203,14 @@ class Folding:
     `every`, and when the current partial result exceeds `limit_bytes`.
     """
 
-    def __init__(
-        self,
-        function: Function,
-        key: Callable[[bytes], Key] | None,
-        *,
-        every: int,
-        limit_bytes: int,
-        check: Callable[[bytes], object] | None = None,
-    ) -> None:
-        """Create an empty reduction.
-
-        `check` is a function that raises an exception if a payload has the wrong type. `check` is called on the first
-        payload of each key. Without that check, a wrong type would go unnoticed at first, because the reduce function
-        is not called until a key has two payloads.
-        """
+    def __init__(self, code: UserCode, *, every: int, limit_bytes: int) -> None:
         self.partials: list[PartialResult] = []
         """The partial results, in order of sequence number. New messages are only ever added to the last partial
         result.
         """
-        self._function = function
-        self._key = key
+        self._code = code
         self._every = every
         self._limit_bytes = limit_bytes
-        self._check = check
         self._suspects = Suspects[UserCodeError](every)
         self._next = self._stop = 0
         """The sequence number that would continue the last partial result, and the first that is too high for it."""
@@ -243,7 +246,7 @@ class Folding:
         combined = set()
         for group, values in self._suspects.other_values(self.partials).items():
             try:
-                reduce(self._function, values)
+                reduce(self._code.combine, values)
                 combined.add(group)
             except KeyboardInterrupt:  # as in `_add_to`
                 raise
@@ -264,28 +267,35 @@ class Folding:
             self._stop = min(self._stop, (sequence // self._every + 1) * self._every)
 
     def _add_to(self, partial: PartialResult, sequence: int, payloads: Sequence[bytes]) -> None:
-        key_of, function, values, size_bytes = self._key, self._function, partial.values, partial.size_bytes
+        function, key_of, check_first, checked_key, checked_value, max_value_bytes = self._code
+        values, size_bytes, key_count = partial.values, partial.size_bytes, len(partial.values)
         replaced: dict[Key, bytes] = {}
-        key_count = len(values)
+        key = None
         try:
+            is_interruptible = True  # see `signal_guard`
             for payload in payloads:
                 key = None
-                key = b"" if key_of is None else key_of(payload)
+                found = b"" if key_of is None else key_of(payload)
+                key = found if type(found) is bytes else checked_key(found)
                 before = values.get(key)
                 if before is not None:
                     payload = function(before, payload)
-                    size_bytes += len(payload) - len(before)
+                    if type(payload) is not bytes or (length := len(payload)) > max_value_bytes:
+                        length = len(checked_value(payload))
+                    size_bytes += length - len(before)
                     if key not in replaced:
                         replaced[key] = before
                 else:
-                    if self._check is not None:
-                        self._check(payload)
+                    if check_first is not None:
+                        check_first(payload)
                     size_bytes += len(key) + len(payload) + 16
                     partial.firsts.append(sequence)
                 values[key] = payload
+            is_interruptible = False
         except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
             raise
         except BaseException as error:  # anything that user code raises fails these payloads
+            is_interruptible = False  # noqa: F841  # read from the stack
             partial.roll_back(replaced, key_count)
             raise UserCodeError(key) from error
         partial.size_bytes, self._next = size_bytes, sequence + 1

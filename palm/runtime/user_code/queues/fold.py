@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Callable, NamedTuple, cast
 from weakref import ref
 
@@ -19,7 +20,16 @@ from palm.core.effect import Invoke
 from palm.core.kinds import Traits
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure, Payload, PayloadForm, Status, select_items
-from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
+from palm.core.reduction.folding import (
+    MAX_KEYS,
+    Folding,
+    PartialResult,
+    Span,
+    Table,
+    UserCode,
+    UserCodeError,
+    fold_tables,
+)
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
@@ -177,12 +187,12 @@ class RunningFold(Invocation, ABC):
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses = bytearray()
-        for partial in partials:
-            table, first = encode_partial(partial), len(sequences)
-            span = partial.span_from(start)
+        for result in partials:
+            table, first = encode_partial(result), len(sequences)
+            span = result.span_from(start)
             sequences += span.sequences
             if len(table) > PAYLOAD_CEILING_BYTES:
-                payloads += [self._too_large(len(table), len(partial.values))] * span.count
+                payloads += [self._too_large(len(table), len(result.values))] * span.count
                 statuses += bytes([Status.FAILED]) * span.count
                 continue
             payloads += [b""] * span.count
@@ -196,15 +206,11 @@ class FoldCall(RunningFold):
 
     def __init__(self, context: CallContext, name: str, reducing: ReductionSettings, effect: Invoke) -> None:
         super().__init__(context, name, effect)
-        self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # a reducer takes two payloads
-        self._key = reducing.key
-        self._folding = Folding(
-            self._combine,
-            None if reducing.key is None else self._key_of,
-            every=reducing.every,
-            limit_bytes=self._partial_bytes,
-            check=getattr(self._function, DECODER_ATTRIBUTE, None),
-        )
+        function: Any = context.outcomes.function(name)  # a reducer takes two payloads
+        check_first = getattr(function, DECODER_ATTRIBUTE, None)
+        checked_value = partial(_checked_value, self._limit)
+        self._code = UserCode(function, reducing.key, check_first, _checked_key, checked_value, self._limit)
+        self._folding = Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes)
         self._first_sequence = effect.batch.sequences[self.order[0]]
         """The sequence number of the first message that has not been reported."""
         self._last_sequence = effect.batch.sequences[self.order[-1]]
@@ -252,15 +258,16 @@ class FoldCall(RunningFold):
             if outcome is None:
                 try:
                     if form and form == PayloadForm.TABLES:
-                        outcome = self._fold_tables(index, payloads[index], self.attempt(index))
+                        outcome = copy_context().run(self._fold_tables, index, payloads[index], self.attempt(index))
                     else:
-                        add(int(sequences[index]), decode_parts(payloads[index]) if form else (payloads[index],))
+                        parts = decode_parts(payloads[index]) if form else (payloads[index],)
+                        copy_context().run(add, int(sequences[index]), parts)
                 except UserCodeError as user_error:
                     outcome = self._user_failure(user_error, self.attempt(index))
                 except BadFrame as error:
                     text = f"received invalid input: {error}"
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
-            if index == last and (errors := self._folding.settle()):
+            if index == last and (errors := copy_context().run(self._folding.settle)):
                 self._fail_added(errors)
             yield outcome
 
@@ -275,33 +282,7 @@ class FoldCall(RunningFold):
             failure = self.merge_failures[index] = self._user_failure(user_error, attempt)
             return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
 
-        return self._encode_table(fold_tables(decode_tables(payload), self._combine, failed), attempt)
-
-    def _combine(self, left: bytes, right: bytes) -> bytes:
-        is_interruptible = True  # noqa: F841  # see `signal_guard`
-        result = copy_context().run(self._function, left, right)
-        if type(result) is not bytes:
-            hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
-            raise RefusedResult(
-                "BAD_RESULT", "TypeError", f"returned {type(result).__name__}, but bytes are needed{hint}"
-            )
-        if len(result) > self._limit:
-            text = f"returned {len(result)} bytes, over the limit of {self._limit} (keep less for each key)"
-            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
-        return result
-
-    def _key_of(self, payload: bytes) -> Key:
-        assert self._key is not None, "only called for a reducer with a key"
-        is_interruptible = True  # noqa: F841  # see `signal_guard`
-        key = self._key(payload)
-        if type(key) is bytes or type(key) is EncodedKey:
-            return key
-        if isinstance(key, str):
-            return key.encode().decode()  # a plain `str`, and only this message fails if it cannot be encoded
-        if key is None:
-            return NONE_KEY
-        text = f"returned {type(key).__name__}, but bytes or str are needed unless the return hint names another type"
-        raise RefusedResult("BAD_RESULT", "TypeError", text)
+        return self._encode_table(fold_tables(decode_tables(payload), self._code.combine, failed), attempt)
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         error = user_error.__cause__
@@ -350,3 +331,24 @@ class FoldCall(RunningFold):
         for fold in folds:
             start, stop = stop, bisect_right(sequences, fold._last_sequence)
             fold._report(sequences[start:stop], payloads[start:stop], statuses[start:stop])
+
+
+def _checked_value(limit: int, value: object) -> bytes:
+    if type(value) is not bytes:
+        hint = ": encode it, e.g. result.encode()" if isinstance(value, str) else ""
+        raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(value).__name__}, but bytes are needed{hint}")
+    if len(value) > limit:
+        text = f"returned {len(value)} bytes, over the limit of {limit} (keep less for each key)"
+        raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+    return value
+
+
+def _checked_key(key: object) -> Key:
+    if type(key) is EncodedKey:
+        return key
+    if isinstance(key, str):
+        return key.encode().decode()  # a plain `str`, and only this message fails if it cannot be encoded
+    if key is None:
+        return NONE_KEY
+    text = f"returned {type(key).__name__}, but bytes or str are needed unless the return hint names another type"
+    raise RefusedResult("BAD_RESULT", "TypeError", text)
