@@ -91,7 +91,7 @@ class ClientCore:
             max_payload_bytes=self.max_payload_bytes,
             dead_letter_store=dead_letter_store,
         )
-        self.call = self.caller.call
+        self.call: Callable[..., Steps[Any]] = self.caller.call
 
     @property
     def has_jobs(self) -> bool:

@@ -179,4 +179,12 @@ class Host(Protocol):
         """
         ...
 
+    def hand_over(self, callback: Callable[[], None]) -> bool:
+        """Like `submit`, for user code that will wait for the callback. The callback may run before this method
+        returns, and on the calling thread, but never at the same time as the event loop's other callbacks.
+
+        Returns False, and does nothing, in a process that user code has forked.
+        """
+        ...
+
     def executor(self, name: str) -> Executor: ...

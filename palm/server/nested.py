@@ -22,6 +22,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired, with_definite
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
+from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
 from palm.wire.metadata import metadata_of
@@ -40,6 +41,7 @@ class Nested:
     def __init__(self, context: ProcessContext) -> None:
         self.core = new_core(context, "handlers")
         self.core.find_origin = _find_origin
+        self.core.call = LocalReads(context, self.core.call).call
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
         self.origins = Origins()

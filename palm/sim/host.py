@@ -35,6 +35,9 @@ from palm.sim.user_code.system.import_time import EPOCH_NS
 
 _MILLION = 1_000_000
 
+HAND_OVER_NS = 50_000
+"""How long `hand_over` takes. Without this delay, a function that polls its own store would stop the clock."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
@@ -320,6 +323,10 @@ class Host:
             timer.cancel()
 
     submit = call_soon
+
+    def hand_over(self, callback: Callable[[], None]) -> bool:
+        self.call_at(self.now() + HAND_OVER_NS, callback)
+        return True
 
     def create_signal(self, *, is_routine: bool = False) -> SimSignal:
         return SimSignal(self, is_routine)

@@ -207,6 +207,12 @@ class StoreNode:
                 return self._forward(event, now)
         return []
 
+    def read_now(self, request: Request, now: int) -> Reply | None:
+        """Return the reply to a read if this instance is the primary and would send it at once, and otherwise None."""
+        return (
+            self.primary.read_now(request, now) if self.primary is not None and self.leadership.is_valid(now) else None
+        )
+
     @property
     def is_being_copied(self) -> bool:
         """Whether this instance must delay its shutdown so that the store can be copied. The delay is needed if this

@@ -24,6 +24,7 @@ from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
 from palm.core.store.replica import Answer, Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
+from palm.core.store_data.protocol import Reply, Request
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
 REPLICA_COUNT = 3
@@ -174,6 +175,18 @@ class Primary:
         self.requests.on_request(
             pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.received_at)
         )
+
+    def read_now(self, request: Request, now: int) -> Reply | None:
+        """Return the reply to a read, or None if it must wait for earlier requests, a commit or an expiry."""
+        store = self.replica.store
+        if (
+            not self.is_serving
+            or self._is_too_early(now)
+            or self.requests.has_queued
+            or self._committed < store.version
+        ):
+            return None
+        return store.read(request) if store.next_removal((now + self.wall_offset_ns) // 1_000_000) is None else None
 
     def _prepare_to_serve(self, now: int) -> bool:
         """Remove expired keys if the store is available, and return whether requests can be executed now."""

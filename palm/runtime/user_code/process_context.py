@@ -6,8 +6,9 @@ creates the client, and stores it in the `ProcessContext`.
 
 from __future__ import annotations
 
-from typing import Awaitable, Callable, Protocol, TypeVar
+from typing import Awaitable, Callable, NamedTuple, Protocol, TypeVar
 
+from palm.core.store_data.protocol import Reply, Request
 from palm.errors import BadRequest
 from palm.ports.child import MarkCallback
 from palm.ports.host import Host
@@ -45,6 +46,17 @@ class TaskDispatcher(Protocol):
     def drain(self) -> None: ...
 
 
+class LocalStore(NamedTuple):
+    """The replica of the store in this process."""
+
+    is_primary: Callable[[], bool]
+    """A hint for any thread. Only `read` decides."""
+    hand_over: Callable[[Callable[[], None]], bool]
+    """See `Host.hand_over`."""
+    read: Callable[[Request], Reply | None]
+    """See `StoreNode.read_now`. Call this through `hand_over`."""
+
+
 K = TypeVar("K", bound=SharedResources)
 
 
@@ -74,6 +86,7 @@ class ProcessContext:
         self.namespace = namespace
         self.journal = journal
         self.dispatcher: TaskDispatcher | None = None
+        self.local_store: LocalStore | None = None
         self.server = server
         self._on_mark = on_mark
         self._resources: dict[type, SharedResources] = {}
