@@ -14,9 +14,9 @@ from bench import table
 from bench.figures import Figure
 
 NAMES = (
-    *("shapes", "other_shapes", "word_count", "keyed_totals", "keyed_memory", "csv_job"),
+    *("shapes", "other_shapes", "word_count", "keyed_totals", "keyed_million", "keyed_memory", "csv_job"),
     *("shared_server", "scale_out", "overload", "sick_worker"),
-    *("echo", "call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
+    *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("durable", "durable_restart"),
@@ -27,7 +27,7 @@ NAMES = (
 """The benchmarks. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
 ROUNDS = 5
-SLOW = ("shared_server", "scale_out", "overload", "sick_worker")
+SLOW = ("keyed_million", "shared_server", "scale_out", "overload", "sick_worker")
 """The benchmarks that have one round by default, because it takes most of a minute."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bench.echo import latency
+from bench.call import latency
 from bench.figures import Figure
 
 

@@ -29,7 +29,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         etcd = fleet.registry()
         fleet.server("echo", etcd)
         clients = {
-            "RegisteredServer": partial(ask, "bench.client:echo", etcd=etcd, route="echo.real"),
+            "RegisteredServer": partial(ask, "bench.client:echo", etcd=etcd, route="echo.echo"),
             "gRPC": partial(ask, f"{__name__}:call_grpc", address=fleet.announcing(f"{__name__}:serve_grpc")),
         }
         if find_spec("nats") and (broker := shutil.which("nats-server") or shutil.which("/usr/sbin/nats-server")):

@@ -72,7 +72,7 @@ def echo_traced(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list
     traces = iter([urandom(16) for _ in range(warm_up + calls)])
     with Client(etcd) as client:
         return timed_calls(
-            lambda: client.call("echo.real", payload, trace=next(traces), headers=headers), calls, warm_up
+            lambda: client.call("echo.echo", payload, trace=next(traces), headers=headers), calls, warm_up
         )
 
 

@@ -38,12 +38,16 @@ class Totals(palm.KeyedServer):
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
+    return compare("keyed_totals", 2_000 if smoke else 200_000, USERS, rounds)
+
+
+def compare(name: str, events: int, users: int, rounds: int) -> Figure:
     with Fleet() as fleet:
-        start = partial(fleet.rounds, f"{__name__}:rates", events=2_000 if smoke else 200_000)
+        start = partial(fleet.rounds, f"{__name__}:rates", events=events, users=users)
         systems = {"PALM": start(etcd=start_server(fleet))}
         if is_installed("Bytewax", "bytewax"):
             systems["Bytewax"] = start(etcd=None)
-        return among("keyed_totals", "events/s", by_system(rounds, systems), "Bytewax", "at least")
+        return among(name, "events/s", by_system(rounds, systems), "Bytewax", "at least", 1.3)
 
 
 def start_server(fleet: Fleet) -> str:
@@ -53,11 +57,11 @@ def start_server(fleet: Fleet) -> str:
     return etcd
 
 
-def rates(etcd: str | None, events: int) -> Iterator[float]:
+def rates(etcd: str | None, events: int, users: int) -> Iterator[float]:
     """Yield the events per second of one job after another, on PALM or, if `etcd` is None, on Bytewax."""
     run = _on_bytewax if etcd is None else partial(_on_palm, etcd)
     with journal_folder() as folder:
-        source = _write_events(Path(folder, "in.jsonl"), events, USERS)
+        source = _write_events(Path(folder, "in.jsonl"), events, users)
         expected = _running_totals(source)
         while True:
             with journal_folder() as state:

@@ -22,9 +22,12 @@ NO_SLOWER = "at least 0.9 of the previous release"
 ECHO_SERVER = """
 import palm
 
+def same(message):
+    return message
+
 class Work(palm.RegisteredServer):
     def echo(self, message):
-        return message
+        return same(message)
 """
 """A server file that works with every release."""
 

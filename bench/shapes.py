@@ -1,4 +1,4 @@
-"""Messages per second for the main shapes of route, with trivial functions, compared with the previous release.
+"""Messages per second for the main shapes of route, compared with the previous release.
 
 The servers and routes are those of `tests/budgets/shapes.py`. The client sends and receives bytes, so type hints cost
 time only in the server. A generator's or a scatter's parts count as messages. Each job is sized to take about `JOB_S`,
@@ -24,6 +24,7 @@ from palm.core.route import parse_route
 DEFINITIONS: Any = import_module("tests.budgets.shapes")  # not imported by name, because tests have no type hints
 
 SHARES = {
+    "bare": 0.9,
     "typed": 0.4,
     "dataclass": 0.4,
     "pydantic": 0.2,

@@ -35,7 +35,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         if is_installed("Spark", "pyspark") and shutil.which("java"):
             systems["Spark"] = start(f"{__name__}:on_spark")
         systems["plain loop"] = start(f"{__name__}:in_loop")
-        return among("word_count", "s", by_system(rounds, systems), "Spark", "at most")
+        return among("word_count", "s", by_system(rounds, systems), "Spark", "at most", 0.67)
 
 
 def on_palm(etcd: str, files: int) -> Iterator[float]:

@@ -15,7 +15,7 @@ from bench.__main__ import NAMES, main
 from tests.support import forked
 from tests.support.tools import MACHINE_PATH
 
-QUICK = ("echo", "csv_job", "sim")
+QUICK = ("call", "csv_job", "sim")
 
 
 @pytest.mark.parametrize("name", QUICK)

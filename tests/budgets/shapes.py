@@ -1,4 +1,4 @@
-"""The shapes of route whose cost is budgeted, with trivial functions."""
+"""The shapes of route whose cost is budgeted, with functions that only call a helper, except in `bare`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ GENERATED_PARTS = 200
 SCATTERED_PARTS = 10
 
 
+def same(value):
+    return value
+
+
 @dataclass
 class Row:
     a: int
@@ -23,20 +27,23 @@ class Model(pydantic.BaseModel):
 
 
 class Plain(palm.RegisteredServer):
-    def echo(self, message):
+    def bare(self, message):
         return message
+
+    def echo(self, message):
+        return same(message)
 
     async def aecho(self, message):
-        return message
+        return same(message)
 
     def typed(self, message: dict) -> dict:
-        return message
+        return same(message)
 
     def row(self, message: Row) -> Row:
-        return message
+        return same(message)
 
     def model(self, message: Model) -> Model:
-        return message
+        return same(message)
 
     def many(self, message):
         for number in range(GENERATED_PARTS):
@@ -47,11 +54,15 @@ class Plain(palm.RegisteredServer):
 
     @palm.function(batch=64)
     def batch(self, messages):
-        return messages
+        return same(messages)
 
     def put(self, message):
         self.store.put("key", message)
-        return message
+        return same(message)
+
+    def get(self, message):
+        self.store.get("key")
+        return same(message)
 
     def nested(self, message):
         return self.call("other.echo", message)
@@ -60,17 +71,17 @@ class Plain(palm.RegisteredServer):
 class Child(palm.RegisteredServer):
     @palm.function(process=True)
     def echo(self, message):
-        return message
+        return same(message)
 
 
 class Other(palm.RegisteredServer):
     def echo(self, message):
-        return message
+        return same(message)
 
 
 class Butterfly(palm.ButterflyServer):
     def echo(self, message):
-        return message
+        return same(message)
 
 
 class Scatter(palm.ScatterGatherServer):
@@ -78,37 +89,37 @@ class Scatter(palm.ScatterGatherServer):
         yield from [message] * SCATTERED_PARTS
 
     def echo(self, message):
-        return message
+        return same(message)
 
     def gather(self, results):
-        return results[0]
+        return same(results[0])
 
 
 class Count(palm.ReduceServer):
     def key(self, message):
-        return message.partition(b" ")[0]
+        return same(message.partition(b" ")[0])
 
     def add(self, one, other):
-        return one
+        return same(one)
 
 
 class Source(palm.SourceServer):
     def copy(self, message):
-        return message
+        return same(message)
 
 
 class Zip(palm.SinkServer):
     join = "zip"
 
     def first(self, parts):
-        return parts[0]
+        return same(parts[0])
 
 
 class Ordered(palm.SinkServer):
     join = "order"
 
     def echo(self, message):
-        return message
+        return same(message)
 
 
 SERVERS = {
@@ -127,6 +138,7 @@ class Shape(NamedTuple):
 
 SHAPES = {
     "plain": Shape(["plain.echo"]),
+    "bare": Shape(["plain.bare"]),
     "async": Shape(["plain.aecho"], 300),
     "typed": Shape(["plain.typed"], 500),
     "dataclass": Shape(["plain.row"], 500),
@@ -134,6 +146,7 @@ SHAPES = {
     "process": Shape(["child.echo"], 100),
     "batch": Shape(["plain.batch"], 500),
     "store": Shape(["plain.put"], 30),
+    "store-read": Shape(["plain.get"], 30),
     "nested": Shape(["plain.nested"], 30),
     "two-stages": Shape(["plain.echo", "other.echo"]),
     "filter": Shape(["plain.drop", "other.echo"], 500),
