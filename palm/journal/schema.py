@@ -343,6 +343,8 @@ DJANGO_TASKS: Migration = (
     # Every number is above 0. The condition keeps a search by name from choosing this index, and reading all of it.
     """CREATE INDEX palm_django_tasks_by_state ON palm_tasks (namespace, server, state, number)
         WHERE SUBSTR(server, 1, 6) = 'django' AND number > 0""",
+    """CREATE INDEX palm_django_tasks_ready ON palm_tasks (namespace, server, queue, name, number)
+        WHERE state = 'ready' AND name <> ''""",
 )
 
 _IS_HELD = "EXISTS (SELECT 1 FROM palm_dispatchers WHERE id = OLD.holder)"

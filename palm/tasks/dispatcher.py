@@ -24,6 +24,7 @@ from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices, timers
 from palm.tasks.claims import SUSPECT_CRASHES, Claims
+from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.local_runner import LocalRunner, Offer
 from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, fate_unknown_error
 from palm.tasks.ready_lanes import ReadyLanes
@@ -79,7 +80,10 @@ class Dispatcher:
         self._local = LocalRunner(instance, self._signal.set)
         self._watchdog = Watchdog(instance)
         self._claims = Claims(core.namespace, self._server, self._id)
-        self._lanes = ReadyLanes(self._claims)
+        project = getattr(instance.functions.get("run"), "_palm_project", None)
+        self._django = None if project is None else DjangoTasks(project, instance, self._claims)
+        self._declared = self._django.declarations.text if self._django else ""
+        self._lanes = ReadyLanes(self._claims, self._django)
         self._roster = Roster(self._server, self._id)
         self._notices: deque[str] = deque()
         self._is_draining = False
@@ -169,6 +173,7 @@ class Dispatcher:
     def _run_iteration(self) -> float:
         """Do the work that is due, and return the number of seconds to wait before the next iteration."""
         self._read_notices()
+        self._lanes.resume(time.time())
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
         is_draining = self._is_draining
@@ -187,7 +192,7 @@ class Dispatcher:
             return 0
         if self._must_delete or self._must_expire or self._check_from is not None:
             return MIN_WAIT_S
-        wait_s = min(self._heartbeat_at - time.monotonic(), self._due_at - time.time())
+        wait_s = min(self._heartbeat_at - time.monotonic(), min(self._due_at, self._lanes.resume_at) - time.time())
         return max(MIN_WAIT_S, min(wait_s, REMOTE_POLL_S if waits_for_others and self._lanes.pending else inf))
 
     def _read_notices(self) -> None:
@@ -250,7 +255,7 @@ class Dispatcher:
                 and not outcome.is_once
             ):
                 outcome = Released(outcome.claim)
-            self._outcomes.append(outcome)
+            self._outcomes.append(self._django.without_waits(outcome) if self._django else outcome)
 
     def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
         """Consult the registry about the lanes whose routes begin here, unless this instance can simply run them."""
@@ -300,14 +305,16 @@ class Dispatcher:
                 if self._must_scan:
                     self._scan(tx)
                 if self._due_at <= tx.now:
-                    self._due_since = timers.start_due(tx, self._server, self._due_since)
-                    self._due_at = timers.next_due(tx, self._server, self._due_since)
+                    self._due_since = timers.start_due(tx, self._server, self._due_since, self._declared)
+                    self._due_at = timers.next_due(tx, self._server, self._due_since, self._declared)
                 local = self._claim_for(tx, offers)
                 sent = {lane: self._pass_on(tx, lane, plans.get(lane)) for lane in remote}
         except PalmError:
             self._unconfirmed.append(claims.serial)
             raise
         self._outcomes = []
+        if self._django:
+            self._django.on_stored(outcomes)
         ended = {outcome.claim[:2] for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
         self._held -= ended
         self._revoked -= ended
@@ -357,6 +364,8 @@ class Dispatcher:
     def _may_have_run_once(self, claim: Claim, plan: Plan | None, is_local: bool) -> bool:
         if plan is not None and (plan.has_once if claim.was_claimed_whole else plan.is_once):
             return True
+        if self._django:
+            return self._django.is_at_most_once(claim)
         return is_local and options_of(self._instance.functions[claim.lane.target.function]).at_most_once
 
     def _settle(self, numbers: Collection[int]) -> None:
@@ -386,6 +395,8 @@ class Dispatcher:
             unknown = stored.keys() - self._held
             self._end_unknown_claims(tx, unknown)
             self._roster.remove(tx, dead)
+            if self._django:
+                self._django.declarations.reconcile(tx, self._id, is_starting=not self._lease_until)
         if revoked := {claim for claim in self._held - self._revoked if not stored.get(claim)}:
             self._revoked |= revoked
             self._host.submit(partial(self._local.revoke, revoked))
@@ -396,7 +407,8 @@ class Dispatcher:
         if dead or unknown:
             self._sweep_at = self._swept_at = -inf
         self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
-        self._has_helpers = self._call_on_io_thread(self._remote.has_helpers)
+        # A Django worker that this journal does not list runs the tasks of another database.
+        self._has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
 
     def _end_unknown_claims(self, tx: TaskTransaction, claims: Collection[ClaimId]) -> None:
         """End claims that only the journal lists. If their commit got no reply, they have not started. Otherwise the
@@ -423,7 +435,7 @@ class Dispatcher:
             is_slow = before is not None and before == self._snapshot
             if is_slow and time.monotonic() - self._swept_at < SNAPSHOT_SWEEP_INTERVAL_S:
                 self._lanes.poll()
-                self._due_at = timers.next_due(tx, self._server, self._due_since)
+                self._due_at = timers.next_due(tx, self._server, self._due_since, self._declared)
             else:
                 self._search_table(tx)
                 self._swept_at = time.monotonic()
@@ -440,6 +452,8 @@ class Dispatcher:
             if not any(other.server == later and other.claimable for other in self._roster.others.values()):
                 claims.recall(tx, later)
         claims.release_suspect(tx)
+        if self._django:
+            self._django.name_stored_tasks(tx)
         for lane, (error, missing_s) in self._missing.items():
             if missing_s >= MISSING_FUNCTION_WAIT_S:
                 self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
@@ -451,14 +465,17 @@ class Dispatcher:
     def _scan(self, tx: TaskTransaction) -> None:
         """Find the ready and the delayed tasks without relying on notices."""
         self._lanes.scan(tx)
-        self._must_scan, self._due_at, self._due_since = False, timers.next_due(tx, self._server, 0.0), 0.0
+        self._must_scan, self._due_since = False, 0.0
+        self._due_at = timers.next_due(tx, self._server, 0.0, self._declared)
 
     def _shut_down(self) -> None:
         """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
         running = self._local.unfinished() + self._call_on_io_thread(self._remote.stop)
         self._collect_outcomes()
         self._outcomes += [
-            Failed(claim, fate_unknown_error(claim.id), is_running=True) for claim, once in running if once
+            Failed(claim, fate_unknown_error(claim.id), is_running=True)
+            for claim, once in running
+            if once or (self._django and self._django.is_at_most_once(claim))
         ]
         with self._transaction() as tx:
             to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from palm.core.limits import WINDOW_BYTES
 from palm.errors import PalmError
 from palm.tasks.claims import Claims
+from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.notices import lane_tag
 from palm.tasks.outcomes import Claim
 from palm.tasks.records import Lane
@@ -21,10 +24,13 @@ class ReadyLanes:
     Searching from a remembered row number skips those entries.
     """
 
-    def __init__(self, claims: Claims) -> None:
+    def __init__(self, claims: Claims, django: DjangoTasks | None = None) -> None:
         self.pending: dict[Lane, None] = {}
         """The lanes that may have ready tasks."""
         self._claims = claims
+        self._django = django
+        self._postponed: dict[Lane, tuple[float, int]] = {}
+        """For each lane whose tasks may not start yet, when to look again and from which row number."""
         self._first: dict[Lane, int] = {}
         self._by_tag: dict[str, Lane] = {}
 
@@ -46,8 +52,26 @@ class ReadyLanes:
             self.pending[lane] = None
         return lane is not None
 
+    @property
+    def resume_at(self) -> float:
+        """The time at which the next postponed lane is due."""
+        return min((at for at, _ in self._postponed.values()), default=inf)
+
+    def resume(self, now: float) -> None:
+        """Make the postponed lanes that are due pending again."""
+        for lane in [lane for lane, (at, _) in self._postponed.items() if at <= now]:
+            self._first[lane] = min(self._first[lane], self._postponed.pop(lane)[1])
+            self.pending[lane] = None
+
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
         """Claim the lane's first tasks. With `leaves_retries`, skip the retries that have only just become due."""
+        if self._django is not None:
+            claims, self._first[lane], more_at = self._django.claim(tx, lane, self._first[lane], count)
+            if more_at > tx.now:
+                del self.pending[lane]
+            if tx.now < more_at < inf:
+                self._postponed[lane] = more_at, min(self._first[lane], self._postponed.get(lane, (0, 2**63))[1])
+            return claims
         where, values = (
             ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
         )

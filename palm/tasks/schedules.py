@@ -188,14 +188,14 @@ def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, 
     }
 
 
-def next_schedule_at(tx: TaskTransaction, server: str, declared: str = "") -> float:
+def next_schedule_at(tx: TaskTransaction, server: str, declared: str) -> float:
     """Return the time of the next firing of any of the server's schedules, or infinity if it has none."""
     sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_IS_FIRED_HERE}"
     [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP, declared, len(declared)])
     return inf if next_at is None else float(next_at)
 
 
-def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str = "") -> None:
+def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str) -> None:
     """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
     still gets only one task.
     """

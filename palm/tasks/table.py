@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from collections import Counter, defaultdict
 from contextlib import AbstractContextManager
@@ -466,6 +467,8 @@ class TaskTable:
         return self.missing_functions(server_of(info)).get(info.route, "")
 
     def no_dispatcher_message(self, server: str) -> str:
+        if re.match(r"django($|[-_])", server):
+            return f"no dispatcher is running for server {server!r}: start one with `manage.py palm_worker`"
         namespace = "" if self.namespace == "palm" else f" --namespace {self.namespace}"
         return (
             f"no dispatcher is running for server {server!r}: check the name, or start the server with "

@@ -19,20 +19,20 @@ FAILED_ROW_S = 300.0
 _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
 
 
-def next_due(tx: TaskTransaction, server: str, since: float) -> float:
+def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> float:
     """Return the first time from `since` on at which a delayed task is due, or the next firing of a schedule if that is
-    earlier. Returns infinity if there is neither.
+    earlier. Returns infinity if there is neither. `declared` is the text of the dispatcher's `Declarations`.
     """
     rows = tx.execute(
         f"SELECT due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? ORDER BY due_at LIMIT 1",
         [tx.namespace, server, since],
     )
-    return min([next_schedule_at(tx, server), *(due_at for (due_at,) in rows)])
+    return min([next_schedule_at(tx, server, declared), *(due_at for (due_at,) in rows)])
 
 
-def start_due(tx: TaskTransaction, server: str, since: float) -> float:
+def start_due(tx: TaskTransaction, server: str, since: float, declared: str) -> float:
     """Fire the schedules that are due, and mark delayed tasks as ready. Returns the next call's `since`."""
-    enqueue_due_schedules(tx, server)
+    enqueue_due_schedules(tx, server, declared)
     rows = tx.execute(
         f"SELECT number, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
         f"ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_locked}",

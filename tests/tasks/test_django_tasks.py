@@ -1,0 +1,174 @@
+"""How dispatchers treat the names and declared schedules of Django's tasks. A plain server stands in for the worker."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import time
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+import palm
+from palm.runtime.user_code.declarations.options import Options, set_options
+from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
+from palm.tasks.django_tasks import DjangoProject
+from palm.tasks.requests import NewTask, request_for
+from palm.testing import Simulation
+
+STARTS: list[tuple[float, str, str]] = []
+"""The time, name and id of each start."""
+KILLED: list[str] = []
+DEPLOYED: dict[str, str] = {}
+"""The schedules of the workers that start next: the name of the task that each enqueues every second."""
+
+SHARED = Options(process=True, shares_process=True, runs_to_completion=True, label="task")
+OPTIONS = {
+    "shop.limited": replace(SHARED, rate=4.0),
+    "shop.once": replace(SHARED, at_most_once=True),
+    "shop.late": replace(SHARED, retries=6),
+}
+
+
+class TaskNotDeployed(palm.Retry):
+    pass
+
+
+def options_for(payload: bytes) -> Options:
+    return OPTIONS.get(json.loads(payload)["task"], SHARED)
+
+
+def worker() -> palm.RegisteredServer:
+    class Worker(palm.RegisteredServer):
+        def run(self, payload: bytes) -> None:
+            name = json.loads(payload)["task"]
+            STARTS.append((time.time(), name, self.message.id))
+            time.sleep(0.01)
+            if name == "shop.once":
+                os._exit(1)
+            if name == "shop.late":
+                raise TaskNotDeployed(delay=1) if len(STARTS) <= 10 else ConnectionError()
+
+        set_options(run, replace(SHARED, concurrency=2, for_payload=options_for))
+
+    schedules = [
+        DeclaredSchedule(name, "* * * * * *", "UTC", request_for("django.run"), NewTask("", "-", payload(task)), True)
+        for name, task in DEPLOYED.items()
+    ]
+    Worker.run._palm_project = DjangoProject(options_for, Declarations("default", schedules), KILLED.append)
+    return Worker()
+
+
+def payload(name: str) -> bytes:
+    return json.dumps({"task": name}).encode()
+
+
+def enqueue(client: palm.Client, names: list[str]) -> list[str]:
+    return [task.id for task in client.enqueue_many("django.run", list(map(payload, names)))]
+
+
+@pytest.fixture(autouse=True)
+def nothing_has_started() -> None:
+    for recorded in STARTS, KILLED, DEPLOYED:
+        recorded.clear()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_paused_and_limited_names_hold_up_no_other_and_the_rest_start_in_order(seed: int) -> None:
+    rng = random.Random(seed)
+    names, instances = rng.choices(["shop.a", "shop.b", "shop.paused", "shop.limited"], k=60), 1 + seed % 2
+    with Simulation(seed=seed) as sim:
+        sim.serve(worker, name="django", functions=["run"], instances=instances)
+        client = sim.client()
+        sim.run(3)
+        table, began = client._palm_tasks.table, time.time()
+        table.pause()
+        ids = dict(zip(enqueue(client, names), names, strict=True))
+        with table.journal.transaction() as tx:  # as release 0.4.0 stores them
+            tx.execute("UPDATE palm_tasks SET name = '' WHERE number % ? = 0", [seed + 1])
+        table.pause("shop.paused")
+        with table.journal.transaction() as tx:
+            tx.execute("DELETE FROM palm_task_pauses WHERE target = ''")
+        table.resume("nothing")
+        sim.run(10)
+
+        free = [(at, id) for at, name, id in STARTS if name in ("shop.a", "shop.b")]
+        expected = [id for id, name in ids.items() if name in ("shop.a", "shop.b")]
+        assert sorted(id for _, id in free) == expected and free[-1][0] < began + 1.5
+        assert all(abs(expected.index(id) - index) < 2 * instances for index, (_, id) in enumerate(free))
+        limited = [at for at, name, _ in STARTS if name == "shop.limited"]
+        assert len(limited) == names.count("shop.limited") and len(STARTS) == 60 - names.count("shop.paused")
+        gaps = [later - earlier for earlier, later in zip(limited, limited[instances:], strict=False)]
+        assert min(gaps) > 0.25 * instances - 0.11 and sum(gaps) / len(gaps) == pytest.approx(0.25 * instances, rel=0.1)
+        assert "shop.paused are paused" in table.explain(client.tasks("waiting")[0])
+
+        table.resume("shop.paused")
+        sim.run(1)
+        assert len(STARTS) == 60
+
+
+def test_finished_tasks_of_release_0_4_get_their_names() -> None:
+    with Simulation(seed=1) as sim:
+        client = sim.client()
+        client.task(*enqueue(client, ["shop.a"])).cancel()
+        with client._palm_tasks.table.journal.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET name = ''")
+        sim.serve(worker, name="django", functions=["run"])
+        sim.run(5)
+        assert [task.name for task in client.tasks()] == ["shop.a"]
+
+
+def test_at_most_once_task_fails_after_one_crash_and_the_project_is_told() -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        [id] = enqueue(client := sim.client(), ["shop.once"])
+        with pytest.raises(palm.FateUnknown):
+            client.task(id).result()
+        sim.run(1)
+        assert len(STARTS) == 1 and set(KILLED) == {id}
+
+
+def test_waiting_for_a_deploy_uses_up_no_retry() -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        enqueue(sim.client(), ["shop.late"])
+        sim.run(30)
+        assert len(STARTS) == 10 + 7
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_rolling_deploy_neither_drops_nor_doubles_a_firing_and_ends_with_the_new_schedules(seed: int) -> None:
+    """Old workers also restart in the middle of the deploy, with their old settings."""
+    old = {"kept": "shop.kept", "changed": "shop.before", "removed": "shop.removed"}
+    new = {"kept": "shop.kept", "changed": "shop.after", "added": "shop.added"}
+    rng = random.Random(seed)
+
+    def restart(index: int, schedules: dict[str, str]) -> None:
+        rng.choice([sim.drain, sim.crash])(f"django[{index}]")
+        sim.run(rng.uniform(1, 3))
+        DEPLOYED.clear()
+        DEPLOYED.update(schedules)
+        sim.restart(f"django[{index}]")
+        sim.run(rng.uniform(1, 3))
+
+    def seconds(name: str) -> list[int]:
+        fired = sorted(task.id for task in client.tasks(limit=1000) if task.id.startswith(f"{name}@"))
+        return [60 * int(id[-6:-4]) + int(id[-3:-1]) for id in fired]
+
+    with Simulation(seed=seed) as sim:
+        DEPLOYED.update(old)
+        sim.serve(worker, name="django", functions=["run"], instances=3)
+        (client := sim.client()).every("@yearly", "django.run", payload("shop.own"), name="own")
+        sim.run(3)
+        for index, schedules in (0, new), (1, old), (2, old), (1, new):
+            restart(index, schedules)
+        restart(2, new)
+        ended = time.time()
+        sim.run(15)
+        for name in "kept", "changed", "added":
+            assert {later - earlier for earlier, later in pairwise(seconds(name))} == {1}, name
+        late = {name for at, name, _ in STARTS if at > ended + 12}
+        assert late == {*new.values()} and [one.name for one in client.schedules()] == sorted([*new, "own"])
+        assert all(task.enqueued_at < ended for task in client.tasks(limit=1000) if task.name == "shop.removed")
