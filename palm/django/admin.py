@@ -25,7 +25,7 @@ from palm.django.results import task_error, to_datetime
 from palm.errors import BadRequest, HandlerFailed, JournalError, NoSuchTask, PalmError, format_exception_line
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.requests import check_id
-from palm.tasks.table import StoredTask, server_of
+from palm.tasks.table import StoredTask
 
 MAX_TEXT_LENGTH = 100_000
 """The length to which arguments and results are cut. A payload can have many megabytes."""
@@ -96,8 +96,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             backend, stored = _find(id)
             table, info = backend._table(), stored.info
             payload = table.payload(id)
-            has_worker = table.has_dispatcher(server_of(info))
-            why = info.finished_at is None and (table.explain(info) if has_worker else "no worker runs its queue")
+            why = info.finished_at is None and table.explain(info)
         except NoSuchTask as error:
             raise Http404(str(error)) from error
         except JournalError as error:

@@ -120,7 +120,7 @@ def run_options(task: Any, default_timeout: Duration | None) -> Options:
     if not options.retries:  # the task may still ask for a retry
         options = replace(options, retries=MAX_RETRIES, retry_on=(Retry,))
     is_shared = options.timeout_ns is None
-    label = "the task" if task is None else f"task {task.module_path}"
+    label = "" if task is None else f"task {task.module_path}"
     return replace(options, shares_process=is_shared, runs_to_completion=is_shared, label=label)
 
 

@@ -13,6 +13,7 @@ from django.utils.module_loading import import_string
 from palm.django.declarations import Task
 from palm.django.tasks_api import base, normalize_json
 from palm.errors import HandlerFailed, PalmError, Retry
+from palm.tasks.django_tasks import NOT_DEPLOYED
 from palm.tasks.records import TaskTry
 from palm.tasks.table import StoredTask
 
@@ -114,7 +115,7 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
 
 
 def is_not_deployed(one: TaskTry) -> bool:
-    return isinstance(one.error, HandlerFailed) and one.error.kind == TaskNotDeployed.__name__
+    return isinstance(one.error, HandlerFailed) and one.error.kind == NOT_DEPLOYED
 
 
 def update(result: Any, **attributes: object) -> None:

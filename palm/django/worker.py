@@ -7,15 +7,16 @@ takes its options from the task that each payload names.
 from __future__ import annotations
 
 import json
+import logging
 import time
 import traceback
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import connections
 
-from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
+from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, schedules_of, sharing_queue
 from palm.django.declarations import run_options
 from palm.django.results import (
     Call,
@@ -33,12 +34,16 @@ from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JobCancelled, JournalError, Retry, did_you_mean
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.server.nested import nested
+from palm.tasks.declared_schedules import Declarations
+from palm.tasks.django_tasks import DjangoProject, is_raised_by_task
 from palm.tasks.names import task_name
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S
 from palm.tasks.table import StoredTask
 
 JOURNAL_RETRY_S = 1.0
 IMPORT_RETRY_S = 10.0
+
+log = logging.getLogger("palm.server")
 
 
 class TaskInterrupted(BaseException):
@@ -103,7 +108,21 @@ def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
 
         set_options(run, Options(process=True, shares_process=True, concurrency=concurrency, for_payload=options_for))
 
+    declarations = Declarations(backend.alias, schedules_of(backend))
+    vars(DjangoWorker.run)["_palm_project"] = DjangoProject(options_for, declarations, partial(_on_killed, backend))
     return DjangoWorker
+
+
+def _on_killed(backend: Backend, id: str) -> None:
+    """Send `task_finished` for a task that has failed because its process was killed or has crashed."""
+    try:
+        info = backend._table().info(id)
+        if info.error is not None and not is_raised_by_task(info.error):
+            signals.task_finished.send_robust(type(backend), task_result=backend.get_result(id))
+    except Exception as error:  # the task's outcome is stored, so only the signal is lost
+        log.warning("cannot send task_finished for task %r: %r", id, error)
+    finally:
+        connections.close_all()
 
 
 def _decode(payload: bytes, stored: StoredTask, backend: Backend) -> Call:

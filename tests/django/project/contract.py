@@ -141,7 +141,7 @@ def test_crashes_and_restarts_lose_no_task(tmp_path):
     with running_worker(log, "--queue-name", "default", "--workers", "1"):
         hung = jobs.hang_once.enqueue(str(pid))
         until(pid.exists)
-        os.kill(int(pid.read_text()), signal.SIGKILL)
+        os.kill(psutil.Process(int(pid.read_text())).ppid(), signal.SIGKILL)  # the worker, whose child runs the task
         assert finished(hung).return_value == 2 and len(set(hung.worker_ids)) == 2
         assert hung.started_at.timestamp() < pid.stat().st_mtime + 0.1  # file times are coarse
     with running_worker(log, "--queue-name", "default"):
@@ -149,6 +149,46 @@ def test_crashes_and_restarts_lose_no_task(tmp_path):
         registry = re.search(r"registry (\S+),", log.read_text())[1]
         subprocess.run([sys.executable, "-m", "palm", "restart", "django", "--etcd", registry], check=True)
         assert finished(jobs.describe.enqueue()).worker_ids != before
+
+
+def test_neighbours_run_once_beside_timeouts_cancellations_and_a_held_gil_and_outlast_crashes(client, tmp_path):
+    go, late, once = (str(tmp_path / name) for name in ("go", "late", "once"))
+    options = "--queue-name", "default", "--concurrency", "4"
+    with running_worker(tmp_path / "first", *options):
+        neighbour, cancelled = jobs.wait.enqueue(go), jobs.wait.enqueue(go)
+        until(lambda: len(runs(go)) == 2)
+        client.task(cancelled.id).cancel()
+        assert finished(jobs.wait_briefly.enqueue(late)).errors[0].exception_class is TimeoutError
+        holder = jobs.hold_gil.enqueue(12)  # another worker takes over after 5 to 9 s without a heartbeat
+        until(lambda: holder.refresh() or holder.started_at)
+        with running_worker(tmp_path / "second", *options):
+            assert (finished(holder).status, holder.attempts) == ("SUCCESSFUL", 1)
+        Path(go).touch()
+        assert runs(go) == [finished(neighbour).return_value] * 2
+
+        unrepeatable = jobs.wait_once.enqueue(once)
+        until(lambda: runs(once))
+        assert finished(jobs.fail.enqueue("crash")).errors[-1].exception_class is palm.DeadLettered
+        assert finished(unrepeatable).errors[-1].exception_class is palm.FateUnknown and len(runs(once)) == 1
+        assert finished(jobs.echo.enqueue()).status == "SUCCESSFUL"
+
+
+def test_default_timeout_and_schedule_follow_the_settings_through_deploys_and_crashes(client, tmp_path):
+    def firings():
+        return sorted(task.id for task in client.tasks(limit=1000) if task.id.startswith("tick@"))
+
+    path, schedules = str(tmp_path / "go"), {"tick": {"task": "jobs.echo", "cron": "* * * * * *", "args": [7]}}
+    with running_worker(tmp_path / "log", "--queue-name=default", "--concurrency=3", TIMEOUT=2, SCHEDULES=schedules):
+        unlimited = jobs.wait_without_limit.enqueue(path)
+        until(lambda: runs(path))
+        assert finished(jobs.wait.enqueue(path)).errors[0].exception_class is TimeoutError
+        Path(path).touch()
+        assert finished(unlimited).status == "SUCCESSFUL"
+        assert finished(jobs.echo.get_result(until(firings)[0])).return_value == [[7], {}]
+    before = firings()
+    with running_worker(tmp_path / "log", "--queue-name=default"):
+        until(lambda: not client.schedules())
+    assert firings() == before
 
 
 def test_values_and_signals_of_a_successful_task(worker):
@@ -223,6 +263,17 @@ def test_timeout_kills_the_process_of_its_task_but_not_the_shared_one(worker, tm
     until(lambda: not any(map(psutil.pid_exists, runs(path))))
     assert finished(jobs.process.enqueue()).return_value == [shared, True] and is_main_thread
     assert worker.read_text().count("logged once") == 2
+    until(lambda: f"id={result.id} path=jobs.wait_briefly state=FAILED" in worker.read_text())  # from `task_finished`
+
+
+def test_rate_and_pause_apply_to_one_name(worker, client):
+    (table := client._palm_tasks.table).pause("jobs.describe")
+    with transaction.atomic():
+        paused, limited = jobs.describe.enqueue(), [jobs.limited.enqueue() for _ in range(4)]
+    starts = [finished(result).last_attempted_at for result in limited]
+    assert starts[-1] - starts[0] > timedelta(seconds=0.59) and jobs.describe.get_result(paused.id).status == "READY"
+    table.resume("jobs.describe")
+    assert finished(paused).status == "SUCCESSFUL"
 
 
 def test_key_after_and_expires_order_tasks(worker, tmp_path):

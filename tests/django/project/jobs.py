@@ -163,7 +163,7 @@ def hold_gil(seconds):
 
 @palm.django.task(rate="5/s")
 def limited():
-    return time.time()
+    pass
 
 
 def plain():
