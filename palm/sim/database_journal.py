@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from palm.journal.pool import PooledJournal
@@ -27,13 +27,14 @@ class DatabaseJournal(PooledJournal):
     def __init__(self, url: str, simulated: SimJournal, listen: Callable[[str], None] = lambda channel: None) -> None:
         """`listen` makes the database's notifications on a channel reach `simulated`."""
         super().__init__(database_at(url))
+        self._fork_guard = nullcontext  # a killed process would never leave it
         self._simulated = simulated
         self._listen = listen
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
         is_simulated = current_process() is not None
-        is_palms = is_simulated and not any(current_origin())
+        is_palms = is_simulated and current_origin().source is None
         outer_work = OWN_WORK.get()
         OWN_WORK.set("" if is_palms else None)
         try:

@@ -53,6 +53,16 @@ def test_the_thread_pool_of_multiprocessing_runs_in_simulated_time(work, method)
     assert work.client().call("work.pooled", method, returns=list) == [results, 3]
 
 
+def test_a_thread_pool_with_real_threads_is_refused():
+    class Shared(RegisteredServer):
+        def count(self, text: str) -> int:
+            return pool.apply_async(len, [text]).get(timeout=5)
+
+    with multiprocessing.dummy.Pool(1) as pool, simulate(Shared, name="shared") as sim:
+        with pytest.raises(HandlerFailed, match="create it in the server's constructor"):
+            sim.client().call("shared.count", "a")
+
+
 @pytest.mark.parametrize(("function", "remedy"), [("read_pipe", "waits in real time"), ("spin", "put a `time.sleep`")])
 def test_a_server_that_hangs_in_real_time_is_interrupted(function, remedy, monkeypatch):
     monkeypatch.setattr(watchdog, "INTERVAL_S", 0.1)

@@ -25,7 +25,7 @@ from palm.sim.user_code.environment import Environment, current_environment, out
 from palm.sim.user_code.environment import thread as running
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.patching.patches import Patches
-from palm.sim.user_code.unsupported.refusals import TEST_WAIT, WAIT
+from palm.sim.user_code.unsupported.refusals import FOREIGN_POOL, TEST_WAIT, WAIT
 from palm.sim.user_code.unsupported.refused_calls import refusal
 
 _STATE = "_palm_simulated"
@@ -63,9 +63,15 @@ def simulate_thread_pool(pools: Any, patches: Patches) -> None:
     def wait_for_updates(sentinels: list[Any], notifier: Any) -> None:
         notifier.get() if isinstance(notifier, SimpleQueue) else real_wait(sentinels, notifier)
 
+    def check_running(environment: Environment, self: Any) -> None:
+        if getattr(self._change_notifier, "process", None) is not environment.process and environment.refuses:
+            raise refusal(FOREIGN_POOL, environment.world)
+        pools.Pool._check_running(self)
+
     if real_wait.__module__ != __name__:  # otherwise it is already patched
         patches.set(pools.Pool, "_wait_for_updates", staticmethod(wait_for_updates))
         patches.simulate(pool, "__init__", create)
+        patches.simulate(pool, "_check_running", check_running)
         patches.simulate(pool, "_get_sentinels", lambda environment, self: [])
 
 

@@ -173,7 +173,7 @@ _user_modules: set[str] = set()
 
 def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:
     """Return the given modules, the other loaded modules of their packages, and all loaded modules that the user
-    wrote.
+    wrote. PALM's own modules are left out, because the sandbox needs its references to the real functions.
     """
     for name in _scan.new_names():
         _scan.known.add(name)
@@ -181,6 +181,6 @@ def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:
         if isinstance(module, ModuleType) and is_user_file(getattr(module, "__file__", None) or "<none>"):
             _user_modules.add(name)
     names = set(_user_modules)
-    if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names}:
+    if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names} - {"palm"}:
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in packages)
     return [module for name in sorted(names) if isinstance(module := sys.modules.get(name), ModuleType)]

@@ -47,6 +47,10 @@ WAIT = (
     "this wait would never end, because the simulated process has no other thread: "
     "start the thread first, use asyncio's Event or Queue in an `async def` function, or give the wait a timeout"
 )
+FOREIGN_POOL = (
+    "this `ThreadPool` was created outside the simulated process, so its threads are not simulated: create it in the "
+    "server's constructor, or use a `ThreadPoolExecutor`"
+)
 TEST_WAIT = (
     "this wait would never end, because the servers run only while the test calls a client, `sim.run` or `time.sleep`: "
     "call one of them first"
