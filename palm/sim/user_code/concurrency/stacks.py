@@ -15,6 +15,7 @@ from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
+from palm.sim.frame_space import starts_new_chunk
 from palm.sim.user_code.concurrency.unwinding import signals_deferred, skip_frames, user_code_skipped
 from palm.sim.user_code.environment import outside_user_code
 
@@ -149,6 +150,7 @@ class Stacks:
             if stack.dead:
                 self._busy.pop(stack, None)
 
+    @starts_new_chunk
     def _run_bodies(self, body: Callable[[], None]) -> None:
         stack = getcurrent()
         while True:

@@ -67,8 +67,11 @@ _unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search o
 def instances_of(kind: type) -> list[Any]:
     """Search the whole heap for the instances of a class, which takes some tens of milliseconds."""
     _unfreeze_once()
+    kinds = [kind]
+    for base in kinds:
+        kinds += type.__subclasses__(base)
     objects = gc.get_objects()
-    return list(compress(objects, map(partial(type.__subclasscheck__, kind), map(type, objects))))
+    return list(compress(objects, map(set(kinds).__contains__, map(type, objects))))
 
 
 def _is_plain_object(kind: type) -> bool:
