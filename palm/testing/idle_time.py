@@ -62,23 +62,30 @@ class IdleTime:
                 return True
             if end_ns == until_ns:
                 return False
-            self.skip(until_ns)
+            self.skip(until_ns, is_done or bool)
 
-    def skip(self, until_ns: int) -> None:
-        """Jump ahead if the cluster has been idle, but not beyond `until_ns`. Call this method regularly."""
+    def skip(self, until_ns: int, is_done: Callable[[], bool] = bool) -> None:
+        """Jump ahead if the cluster has been idle, but not beyond `until_ns`, nor once `is_done` returns True. Call
+        this method regularly.
+        """
         kernel = self._kernel
+        if not self._has_been_quiet() or until_ns - kernel.now < MIN_SKIP_NS:
+            return
+        # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
+        kernel.run_until(
+            lambda: is_done() or self._next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS
+        )
+        task_ns = self._next_task_ns()
+        duration = min(until_ns, task_ns, self._next_timer_ns()) - MARGIN_NS - kernel.now
+        if duration >= MIN_SKIP_NS and self._has_been_quiet() and not is_done() and not self._has_work():
+            self._jump(duration)
+        self._quiet_since_ns = kernel.now
+
+    def _has_been_quiet(self) -> bool:
         activity = len(self._timeline.steps), len(self._cluster.recorder.entries)
         if activity != self._activity:
-            self._activity, self._quiet_since_ns = activity, kernel.now
-        if kernel.now - self._quiet_since_ns < QUIET_NS or until_ns - kernel.now < MIN_SKIP_NS:
-            return
-        self._quiet_since_ns = kernel.now
-        # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
-        if kernel.run_until(lambda: self._next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS):
-            task_ns = self._next_task_ns()
-            duration = min(until_ns, task_ns, self._next_timer_ns()) - MARGIN_NS - kernel.now
-            if duration >= MIN_SKIP_NS and not self._has_work():
-                self._jump(duration)
+            self._activity, self._quiet_since_ns = activity, self._kernel.now
+        return self._kernel.now - self._quiet_since_ns >= QUIET_NS
 
     def _next_timer_ns(self) -> int:
         return min((when for when, call in self._kernel.pending() if not self._is_routine(call)), default=FOREVER)
@@ -126,4 +133,3 @@ class IdleTime:
                 if instance.serving is not None and instance.serving.store.primary is not None:
                     instance.serving.store.primary.wall_offset_ns += duration  # keys expire by the wall clock
         self.skipped_ns += duration
-        self._quiet_since_ns = world.kernel.now

@@ -1,6 +1,7 @@
 """A Django project with its simulator tests, which test_django_in_simulator.py runs in a process of its own."""
 
 import os
+from datetime import datetime
 
 import django
 import pytest
@@ -10,10 +11,11 @@ from django.core.cache import cache, caches
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.test.utils import setup_test_environment
+from django.utils import timezone
 
 from palm import RegisteredServer
 from palm.errors import BadRequest
-from palm.testing import explore
+from palm.testing import explore, simulate
 
 ENGINE, JOURNAL = os.environ["ENGINE"], os.environ.get("JOURNAL")
 LOCAL = "django.core.cache.backends.locmem.LocMemCache"
@@ -89,6 +91,9 @@ class Shop(RegisteredServer):
         caches[alias].add("calls", 0)
         return caches[alias].incr("calls")
 
+    def hour(self, _: str) -> int:
+        return datetime.now().hour
+
     def send(self, to: str) -> int:
         return mail.send_mail("Receipt", "Thanks", "shop@example.com", [to])
 
@@ -102,6 +107,13 @@ def test_each_process_starts_with_empty_caches_of_its_own(sim, run):
     assert [count("one"), count("one"), count("two"), count("one", "other"), cache.incr("calls")] == [1, 2, 1, 1, 101]
     sim.restart("one[0]")
     assert [count("one"), count("two")] == [1, 2]
+
+
+def test_servers_and_the_test_use_the_projects_time_zone(monkeypatch):
+    monkeypatch.setattr(settings._wrapped, "SETTINGS_MODULE", "shop.settings")  # only then does Django set the zone
+    monkeypatch.setattr(settings, "TIME_ZONE", "Asia/Tokyo")
+    with simulate(Shop, name="shop") as sim:
+        assert sim.client().call("shop.hour", "", returns=int) == datetime.now().hour == timezone.localtime().hour == 7
 
 
 def test_mail_reaches_the_simulated_server(sim):

@@ -17,6 +17,7 @@ from palm.errors import BadRequest, HarnessError
 from palm.testing import Simulation, WeakTestWarning, explore
 from palm.testing.explorer.exploration import MIN_RUNS
 from palm.testing.explorer.plan import Plan, Point
+from palm.testing.explorer.session import Session
 
 SEEN_BY_PROCESS: list[str] = []
 
@@ -247,6 +248,19 @@ def test_set_up_that_runs_once_does_not_use_up_the_budget() -> None:
 
     explore(budget_s=0.2, pairs=False, faults=["delay"])(test)()
     assert len(runs) > 1 + MIN_RUNS
+
+
+def test_slow_fixtures_do_not_keep_faults_from_being_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+    class SlowSession(Session):
+        def fixtures(self, sim: Simulation) -> Any:
+            burn(0.1)
+            return super().fixtures(sim)
+
+    monkeypatch.setattr(Session, "current", session := SlowSession())
+    explore(budget_s=0.3, faults=["kill"], pairs=False)(
+        lambda sim: sim.serve(ManyLines, name="w") and sim.client().call("w.write", "a")
+    )()
+    assert session.exploration is not None and session.exploration.coverage.points_tried > MIN_RUNS
 
 
 class ManyLines(RegisteredServer):

@@ -61,6 +61,14 @@ def test_a_task_that_is_delayed_by_three_days_takes_few_events(wait, journal, mo
         assert sim.cluster.world.kernel.events < 20_000  # a full simulation has millions
 
 
+@pytest.mark.parametrize("seconds", [30.5, 60.5, 61.5, 1000])
+def test_complete_returns_when_its_coroutine_ends(seconds):
+    with Simulation() as sim:
+        serve(sim, [])
+        sim.complete(asyncio.sleep(seconds))
+        assert sim.now == pytest.approx(seconds, abs=0.1)
+
+
 def observations(seed):
     """Set timers of every kind at random times, and return what happened when."""
     draw, log = random.Random(seed), []
