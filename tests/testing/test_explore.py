@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import time
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -233,34 +234,29 @@ def test_a_test_that_proves_little_gets_a_warning(use: Any, options: dict[str, A
         explore(budget_s=0.01, **options)(lambda sim: sim.serve(Work, name="work") and use(sim))()
 
 
-def burn(seconds: float) -> None:
-    end = time.process_time() + seconds
-    while time.process_time() < end:
-        pass
+@pytest.mark.parametrize(
+    ("first_run_s", "fixtures_s", "body_s", "points_tried"), [(100, 0, 0, 9), (0, 100, 0, 9), (0, 0, 100, MIN_RUNS)]
+)
+def test_set_up_does_not_use_up_the_budget(
+    first_run_s: int, fixtures_s: int, body_s: int, points_tried: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    costs: list[int] = []
+    monkeypatch.setattr(time, "process_time", lambda: sum(costs))
 
-
-def test_set_up_that_runs_once_does_not_use_up_the_budget() -> None:
-    runs = []
-
-    def test(sim: Simulation) -> None:
-        burn(0 if runs else 0.2)
-        runs.append(sim.serve(Work, name="work") and sim.client().call("work.echo", "a"))
-
-    explore(budget_s=0.2, pairs=False, faults=["delay"])(test)()
-    assert len(runs) > 1 + MIN_RUNS
-
-
-def test_slow_fixtures_do_not_keep_faults_from_being_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     class SlowSession(Session):
         def fixtures(self, sim: Simulation) -> Any:
-            burn(0.1)
+            costs.append(fixtures_s + first_run_s * (not costs))
             return super().fixtures(sim)
 
+    def test(sim: Simulation) -> None:
+        costs.append(body_s)
+        sim.serve(ManyLines, name="w")
+        sim.client().call("w.write", "a")
+
     monkeypatch.setattr(Session, "current", session := SlowSession())
-    explore(budget_s=0.3, faults=["kill"], pairs=False)(
-        lambda sim: sim.serve(ManyLines, name="w") and sim.client().call("w.write", "a")
-    )()
-    assert session.exploration is not None and session.exploration.coverage.points_tried > MIN_RUNS
+    with warnings.catch_warnings(action="ignore", category=WeakTestWarning):
+        explore(faults=["kill"], pairs=False)(test)()
+    assert session.exploration is not None and session.exploration.coverage.points_tried == points_tried
 
 
 class ManyLines(RegisteredServer):

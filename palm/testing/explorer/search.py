@@ -55,6 +55,10 @@ class Candidate(NamedTuple):
     plan: Plan
     group: Hashable
 
+    @property
+    def is_in_first_round(self) -> bool:
+        return self.priority < 1 and type(self.group) is not PairGroup
+
 
 @dataclass(slots=True)
 class Coverage:
