@@ -78,8 +78,8 @@ def _journal_url(sim: Simulation, backend: Backend) -> str:
     journal, simulated = DjangoJournal(backend.database), sim.cluster.world.journal
     if journal.dialect == "sqlite":
         if Path(connections[backend.database].settings_dict["NAME"]).is_relative_to(sim.folder):
-            url, others = journal.connection_string(), simulated.open_postgres
-            simulated.open_postgres = lambda wanted: (
+            url, others = journal.connection_string(), simulated.open_database
+            simulated.open_database = lambda wanted: (
                 DatabaseJournal(url, simulated) if wanted == url else others(wanted)
             )
             return url
