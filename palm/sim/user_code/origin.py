@@ -61,7 +61,7 @@ def current_message() -> Message | None:
         return INHERITED.get().message
     batch, index = work.batch, work.index
     attempt = 1 if batch.attempts is None else batch.attempts[index]
-    assigned_id = Envelope(work, index).id if batch.header.metadata else ""
+    assigned_id = Envelope(work, index).id if batch.header.metadata or batch.metadata else ""
     return Message(batch.header, batch.sequences[index], attempt, batch.payloads[index], assigned_id)
 
 
