@@ -110,7 +110,7 @@ def test_each_process_starts_with_empty_caches_of_its_own(sim, run):
 
 
 def test_servers_and_the_test_use_the_projects_time_zone(monkeypatch):
-    monkeypatch.setattr(settings._wrapped, "SETTINGS_MODULE", "shop.settings")  # only then does Django set the zone
+    monkeypatch.setattr(settings, "SETTINGS_MODULE", "shop.settings")  # only then does Django set the zone
     monkeypatch.setattr(settings, "TIME_ZONE", "Asia/Tokyo")
     with simulate(Shop, name="shop") as sim:
         assert sim.client().call("shop.hour", "", returns=int) == datetime.now().hour == timezone.localtime().hour == 7
