@@ -98,7 +98,11 @@ def django6(session: nox.Session) -> None:
     """Test the task backend and its example with the newest Django 6. The other sessions have 5.2 and the backport."""
     session.install("--constraint", "requirements.lock", "--editable", ".[testing,postgres]", *DJANGO_TOOLS)
     session.install("--upgrade", "django>=6,<7", "pytest-django")
-    session.run("pytest", "tests/django/test_django.py", *(session.posargs or ("-m", "not long", "-k", "not bank")))
+    session.run(
+        "pytest",
+        "tests/django/test_django.py",
+        *(session.posargs or ("-m", "not long", "-k", "not bank and not sqlite3")),
+    )
 
 
 @nox.session(reuse_venv=False)

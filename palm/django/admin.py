@@ -177,7 +177,7 @@ def _find(id: str) -> tuple[Backend, StoredTask]:
 
 
 def _savepoint(backend: Backend) -> Any:
-    """Confine the journal's errors and planner settings to a block, if it uses one of Django's connections."""
+    """Return a block whose errors do not spoil the request's transaction, if the journal shares its connection."""
     return nullcontext() if backend.journal_url else transaction.atomic(backend.database)
 
 

@@ -103,7 +103,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
                 raise ImproperlyConfigured("SCHEDULES must be a dict from names to schedules")
             check_name("namespace", self.namespace)
             request_for(f"{SERVER}.{FUNCTION}", keep=self._keep)
-            run_options(None, self.options.get("TIMEOUT"))
+            _check_timeout(self.options.get("TIMEOUT"))
             self._table()
         except (ImproperlyConfigured, ConnectionDoesNotExist, BadRequest) as error:
             yield checks.Error(f"task backend {self.alias!r}: {error}", id="palm.E001")
@@ -165,6 +165,13 @@ def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Reques
         **options,
     )
     return request, new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)
+
+
+def _check_timeout(timeout: Any) -> None:
+    try:
+        run_options(None, timeout)
+    except BadRequest:
+        raise ImproperlyConfigured(f"TIMEOUT is {timeout!r:.80}; it must be seconds above 0, up to a day") from None
 
 
 def _schedule(backend: Backend, name: str) -> DeclaredSchedule:

@@ -115,7 +115,7 @@ def run_options(task: Any, default_timeout: Duration | None) -> Options:
 
     def placeholder() -> None: ...
 
-    placeholder.__name__ = "TIMEOUT" if task is None else task.module_path
+    placeholder.__name__ = "" if task is None else task.module_path  # for the error messages
     options = options_of(function(process=True, **given)(placeholder))
     if not options.retries:  # the task may still ask for a retry
         options = replace(options, retries=MAX_RETRIES, retry_on=(Retry,))

@@ -62,6 +62,7 @@ _SCHEMAS = {
             "id": _STRING,
             "state": _STRING | {"enum": list(PUBLIC_STATES)},
             "route": _STRING,
+            "name": _STRING | {"description": "The dotted name of a Django task, or empty"},
             **{name: {"type": "integer"} for name in ("priority", "attempts")},
             **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},
             "error": {"oneOf": [_PROBLEM, {"type": "null"}]},

@@ -290,6 +290,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
         client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
         client.every("0 4 * * *", "letters.removed")
+        client.enqueue("django.run", {"task": "shop.tasks.charge"}, id="paid")
         failing, stranded = client.enqueue("letters.fail", MARKUP, id=MARKUP), client.enqueue("mail.send", id="lonely")
         with pytest.raises(HandlerFailed):
             failing.result()
@@ -297,6 +298,8 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         expect(tab.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
         expect(tab.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
         expect(tab.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
+        expect(tab.locator("#tasks h3:text('Django tasks') + table")).to_contain_text("shop.tasks.charge · django1")
+        expect(tab.locator("#tasks .tasks tr", has_text="paid")).to_contain_text("shop.tasks.charge")
         tab.locator("#tasks .tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
         expect(tab.locator("#tasks")).to_contain_text("attempt 2", timeout=30_000)
         tab.locator("#tasks tr", has_text="lonely").get_by_role("button", name="Cancel").click()

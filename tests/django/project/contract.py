@@ -204,7 +204,7 @@ def test_values_and_signals_of_a_successful_task(worker):
     ("how", "expected"),
     [
         *[("chain", jobs.OutOfStock), ("group", ExceptionGroup), ("exit", SystemExit), ("result", TypeError)],
-        *[("interrupt", KeyboardInterrupt), ("signal", KeyboardInterrupt)],
+        *[("interrupt", KeyboardInterrupt), ("signal", KeyboardInterrupt), ("raise_signal", KeyboardInterrupt)],
     ],
 )
 def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected):

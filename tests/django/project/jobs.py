@@ -48,6 +48,8 @@ def fail(how):
         raise KeyboardInterrupt
     if how == "signal":
         os.kill(os.getpid(), signal.SIGTERM)
+    if how == "raise_signal":
+        signal.raise_signal(signal.SIGINT)
     if how == "crash":
         os._exit(1)
     if how.startswith("atomic"):

@@ -7,6 +7,7 @@ import io
 import os
 import signal
 import sys
+import threading
 from typing import Any
 
 from django.conf import settings
@@ -16,6 +17,7 @@ from palm.cli.logs import set_up_logging
 from palm.cli.options import endpoints, workers
 from palm.cli.run import add_serving_options, serve_or_supervise, supervise_servers
 from palm.cli.run_server_arguments import ServerSpec
+from palm.django import isolation
 from palm.django.backend import FUNCTION
 from palm.django.connections import journal_url
 from palm.django.worker import choose_queues, prepare_connections, worker_class
@@ -54,7 +56,8 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
             )
         queues = choose_queues(args.backend, args.queue_name)
         backend, queue = queues[0]
-        args.journal, args.namespace = backend.journal_url or journal_url(backend.database), backend.namespace
+        separate_url = isolation.stand_in(backend.journal_url, backend.database) or backend.journal_url
+        args.journal, args.namespace = separate_url or journal_url(backend.database), backend.namespace
         prepare_connections()
         spec = ServerSpec(worker_class(backend, args.concurrency), backend.server_for(queue), (FUNCTION,))
         if (serve_as_child := current_interceptor()) is not None:
@@ -90,13 +93,23 @@ def _prepare_child(args: argparse.Namespace, server: str) -> None:
         identify(server)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a timeout would lose what is buffered
+    _fail_tasks_that_stop_their_process()
+
+
+def _fail_tasks_that_stop_their_process() -> None:
+    """Make a task raise KeyboardInterrupt where it would send SIGINT or SIGTERM to its own process.
+
+    A child ignores these signals, because service managers send them to every process, and a handler cannot tell who
+    sent one. The task would therefore carry on as if nothing had happened.
+    """
     ignoring = signal.getsignal(signal.SIGTERM)
 
-    # A child ignores stop signals, because service managers send them to every process. Python cannot tell who sent a
-    # signal, so a task that would stop its own process is failed before it does.
     def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-        is_own = event in ("os.kill", "os.killpg") and abs(arguments[0]) in (0, os.getpid())
-        if is_own and arguments[1] in SIGNALS and signal.getsignal(arguments[1]) is ignoring:
-            raise KeyboardInterrupt(f"the task sent {signal.Signals(arguments[1]).name} to its own process")
+        if event in ("os.kill", "os.killpg", "signal.pthread_kill"):
+            target, number = arguments
+            is_own = event == "signal.pthread_kill" or abs(target) in (0, os.getpid())
+            if is_own and number in SIGNALS and signal.getsignal(number) is ignoring:
+                raise KeyboardInterrupt(f"the task sent {signal.Signals(number).name} to its own process")
 
     sys.addaudithook(on_audit_event)
+    signal.raise_signal = lambda number: signal.pthread_kill(threading.get_ident(), number)  # the same, but audited
