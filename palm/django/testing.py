@@ -65,6 +65,7 @@ def start_workers(
 
     patches.set(Backend, "_table", table)
     patches.simulate(forks, "register", lambda *arguments: None)  # it would take other processes for forked children
+    sim.cluster.world.journal.publish("", "")  # dispatchers must start without a first task, to declare SCHEDULES
     prepare_connections()
     for entry, queue in chosen:
         server = worker_class(entry, concurrency)

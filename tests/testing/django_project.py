@@ -53,13 +53,17 @@ def migrate(url=""):
     connection.cursor().execute("CREATE TABLE rewarded (name text PRIMARY KEY)")
 
 
-def gives_one_point(sim, function):
+def create_database(sim):
     if ENGINE == "sqlite3":
         connection.close()
         connections.settings["default"]["NAME"] = sim.folder / "shop.db"
         migrate()
     else:
         sim.postgres(setup=migrate)
+
+
+def gives_one_point(sim, function):
+    create_database(sim)
     start_workers(sim)
     result = function.enqueue("ann")
     while not result.is_finished:
@@ -84,6 +88,17 @@ def test_explore_finds_that_a_task_is_not_idempotent():
 def test_an_idempotent_task_passes():
     explore(budget_s=0.01)(lambda sim: gives_one_point(sim, reward_once))()
     assert "PALM_JOURNAL" not in os.environ
+
+
+def test_a_scheduled_task_runs_each_night(sim, monkeypatch):
+    nightly = {"task": "test_shop.reward", "cron": "0 3 * * *", "args": ["ann"]}
+    monkeypatch.setitem(settings.TASKS["default"]["OPTIONS"], "SCHEDULES", {"nightly": nightly})
+    create_database(sim)
+    start_workers(sim)
+    sim.run(2 * 86_400)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM points")
+        assert cursor.fetchone() == (2,)
 
 
 class Shop(RegisteredServer):

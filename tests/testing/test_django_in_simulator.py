@@ -21,7 +21,7 @@ PROJECT = Path(__file__).with_name("django_project.py")
     ("engine", "journal", "selection"),
     [
         ("sqlite3", "", "test"),
-        ("postgresql", "", "task or database"),
+        ("postgresql", "", "idempotent or database"),
         pytest.param("sqlite3", "real.db", "task", marks=pytest.mark.long),
     ],
 )
