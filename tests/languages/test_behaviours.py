@@ -226,6 +226,20 @@ def test_every_client_uses_tasks_alike(perform: Perform) -> None:
         check(perform("result", id), Error("MessageFailed", True, text="has 3 results"))
 
 
+@pytest.mark.parametrize("language", ["java", "node"])
+def test_waiting_for_a_task_survives_the_loss_of_its_gateway(
+    request: pytest.FixtureRequest, deployment: Deployment, language: str
+) -> None:
+    doomed, id = gateway(deployment.cluster, "--journal", deployment.journal), uuid4().hex
+    commands = [["enqueue", "back.echo", {"id": id, "payload": "x", "delay": 1}], ["result", id, {}]]
+    command = [*command_of(request, language), doomed.url, deployment.urls[1]]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        print(*map(json.dumps, commands), sep="\n", file=process.stdin, flush=True)
+        assert json.loads(process.stdout.readline()) == [id]
+        doomed.gateway.kill()
+        assert json.loads(process.stdout.readline()) == ["x"]
+
+
 @pytest.mark.parametrize("server", ["java"], indirect=True)
 @pytest.mark.parametrize(
     ("function", "thread", "from_start"),
