@@ -229,10 +229,12 @@ class FileSource:
         """
         self._current, self._reader = _Position(), None
         self._files = files = self._location.matches()
-        if position is None and not files:
+        saved = _Position(**position or {})
+        if not files and (missing := self._location.missing_parent(saved.file)):
+            raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
+        if not files and position is None:
             raise ConnectorError(f"no file matches {self._location.url}")
         self._partitions = Partitions([file.name for file in files])
-        saved = _Position(**position or {})
         if self._location.is_http:
             saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
         earlier = [file for file in files if file.name < saved.file]

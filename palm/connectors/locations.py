@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import glob
 import io
+import logging
 import os
 import posixpath
 import re
@@ -27,6 +28,8 @@ _BOOKKEEPING = re.compile(
 )
 """Matches the files that Spark, Hadoop and pyarrow write beside their data, and the objects that mark folders in S3."""
 _OBJECT_STORES = {"s3", "gs", "gcs", "abfs"}
+_UNCHAINED = {"", "file", "memory", "http", "https", *_OBJECT_STORES}
+"""The protocols that wrap no other filesystem, so that `::` is part of the path and not fsspec's chain of URLs."""
 _LITERAL_START = re.compile(r"[^*?[]*")
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
 
@@ -76,8 +79,7 @@ class Location:
     """A path or glob, split into a directory (`root`) and a `pattern` in it. Methods take names relative to `root`."""
 
     def __init__(self, url: str, storage_options: Mapping[str, Any], *, is_output: bool = False) -> None:
-        from fsspec.core import url_to_fs  # imported late, because most programs use no files
-        from fsspec.implementations.local import LocalFileSystem
+        from fsspec.implementations.local import LocalFileSystem  # imported late, because most programs use no files
 
         self.url = without_secrets(url)
         self.is_http = url.startswith(("http://", "https://"))
@@ -85,13 +87,13 @@ class Location:
         self._query = mark + query
         """The query string of a URL. It is not part of the file's name, and may hold a signature that changes."""
         try:
-            self.fs, path = url_to_fs(url, **storage_options)
+            self.fs, path = _filesystem(url, storage_options)
         except (ImportError, ValueError) as error:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
         protocols = [self.fs.protocol] if isinstance(self.fs.protocol, str) else self.fs.protocol
         self._has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
         if self._has_buckets:  # fsspec shares its instances, and with them listings that never expire
-            self.fs, path = url_to_fs(url, **{**storage_options, "use_listings_cache": False})
+            self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
             path = os.path.realpath(path)  # replace a link's target, and not the link
@@ -123,7 +125,7 @@ class Location:
         for name, info in self._walk("", pattern.split("/"), wants_hidden) if is_glob else ():
             if is_match(name) and not _is_skipped(name, wants_hidden):
                 if info.get("islink"):
-                    info = self._info(os.path.realpath(self.root + name)) or info
+                    info = self._link_target(name)
                 if info["type"] == "file":
                     files[name] = _file_info(name, info)
         return sorted(files.values())
@@ -142,12 +144,28 @@ class Location:
         for name, info in entries:
             if info.get("size") or name not in folders and name not in parents:  # an empty object may mark a folder
                 yield name, info
-        for folder in () if is_flat else sorted(folders):
+        links = {name for name, info in entries if info.get("islink")}
+        for folder in () if is_flat else sorted(folders | links):
             parent, _, child = folder.rpartition("/")
             rest = segments if segments[0] == "**" else segments[1:]
             is_child = child and parent == directory.rstrip("/")
-            if rest and is_child and fnmatchcase(child, segments[0]) and not _is_skipped(folder, wants_hidden):
+            if not (rest and is_child and fnmatchcase(child, segments[0])) or _is_skipped(folder, wants_hidden):
+                continue
+            if folder in links and segments[0] == "**":  # a link such as "latest" would repeat files, or form a cycle
+                if not os.path.isfile(self.root + folder):
+                    logging.getLogger("palm.client").warning(
+                        "%s skips the symbolic link %s: to follow it, use `*` for its level",
+                        self.url,
+                        self.root + folder,
+                    )
+            elif folder not in links or self._link_target(folder)["type"] == "directory":
                 yield from self._walk(f"{folder}/", rest, wants_hidden)
+
+    def _link_target(self, name: str) -> Info:
+        target = os.path.realpath(self.root + name)
+        if (info := self._info(target)) is None:
+            raise FileNotFoundError(f"{name} is a symbolic link to {target}, which does not exist")
+        return info
 
     def _list(self, path: str) -> list[Info]:
         """Return the entries of a directory. A missing directory has none."""
@@ -167,10 +185,11 @@ class Location:
             if self.is_http and cause and getattr(cause, "status", None) not in (404, 410):
                 raise cause from None
             return None
-        except PermissionError:
+        except OSError:
             if not self._has_buckets:
                 raise
-        # S3 denies access to a missing key unless the credentials may list the whole bucket.
+        # S3 denies access to a missing key unless the credentials may list the whole bucket, and never says why a HEAD
+        # request has failed. A listing has the answer or the cause.
         if self._list(path):
             return {"type": "directory"}
         return next((info for info in self._list(posixpath.dirname(path)) if info["name"] == path), None)
@@ -185,13 +204,28 @@ class Location:
 
     def check_bucket(self) -> None:
         """Raise BadRequest if the path is in a bucket that does not exist."""
-        bucket = self.root.partition("/")[0]
-        try:
-            with suppress(PermissionError):  # credentials for one prefix may not ask about the bucket
-                if self._has_buckets:
+        if self._has_buckets and (missing := self.missing_parent()):
+            raise BadRequest(f"{self.url} cannot be written, because {missing} does not exist")
+
+    def missing_parent(self, name: str = "") -> str | None:
+        """Describe the bucket or the local directory that holds the matching files, if it does not exist.
+
+        `name` is a file that has matched before. It shows whether a path without wildcards was a directory.
+        """
+        if self.is_local:
+            was_directory = name not in ("", self.pattern) and not glob.has_magic(self.pattern)
+            directory = self.root + self.pattern if was_directory else self.root
+            return None if self._info(directory) else f"the directory {directory}"
+        if self._has_buckets:
+            bucket = self.root.partition("/")[0]
+            try:
+                with self._naming_cause(""):
                     self.fs.info(bucket)
-        except FileNotFoundError:
-            raise BadRequest(f"{self.url} cannot be written, because the bucket {bucket!r} does not exist") from None
+            except FileNotFoundError:
+                return f"the bucket {bucket!r}"
+            except PermissionError:
+                pass  # credentials for one prefix may not ask about the bucket
+        return None
 
     def is_special(self) -> bool:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
@@ -251,7 +285,8 @@ class Location:
                 os.chmod(self.root + old, os.stat(self.root + new).st_mode & 0o777)
             os.replace(self.root + old, self.root + new)
         elif self._has_buckets or type(self.fs).mv is AbstractFileSystem.mv:
-            self.fs.cp_file(self.root + old, self.root + new)
+            with self._naming_cause(old):
+                self.fs.cp_file(self.root + old, self.root + new)
             self.fs.rm_file(self.root + old)
         else:
             self.fs.mv(self.root + old, self.root + new)
@@ -271,8 +306,20 @@ class Location:
         # fsspec's in-memory files share one position among all readers, so return a copy.
         if self.fs.protocol == "memory" and mode == "rb":
             return io.BytesIO(self.fs.cat_file(self.root + name))
-        # Python's own file objects are much faster than fsspec's wrapper around them.
-        return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name + self._query, mode)
+        if self.is_local:  # Python's own file objects are much faster than fsspec's wrapper around them
+            return open(self.root + name, mode)
+        with self._naming_cause(name):
+            return self.fs.open(self.root + name + self._query, mode)
+
+    @contextmanager
+    def _naming_cause(self, name: str) -> Iterator[None]:
+        """Replace an object store's error with that of a listing, if it fails too. A HEAD response names no cause."""
+        try:
+            yield
+        except OSError as error:
+            if self._has_buckets and not isinstance(error, FileNotFoundError | PermissionError):
+                self._list(self.root + name)
+            raise
 
     def _make_parent(self, name: str) -> None:
         if not self._has_buckets and not self._is_directory(parent := posixpath.dirname(self.root + name)):
@@ -285,6 +332,15 @@ class Location:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
+
+
+def _filesystem(url: str, storage_options: Mapping[str, Any]) -> tuple[Any, str]:
+    """Return the filesystem of a URL, and the path in it."""
+    from fsspec.core import url_to_fs
+
+    is_literal = "::" in url and (url.partition("://")[0] if "://" in url else "") in _UNCHAINED
+    fs, path = url_to_fs(url.partition("::")[0] if is_literal else url, **storage_options)
+    return fs, fs._strip_protocol(url) if is_literal else path
 
 
 def _is_skipped(name: str, wants_hidden: bool) -> bool:

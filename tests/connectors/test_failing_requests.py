@@ -1,11 +1,13 @@
 """Whichever request to S3 or a web server fails, a job has its complete result or raises `ConnectorError`."""
 
+import glob
 import json
 import logging
 import os
 import threading
 from contextlib import contextmanager
 from itertools import count
+from pathlib import Path
 
 import boto3
 import pytest
@@ -131,6 +133,19 @@ def test_each_request_of_a_job_fails_in_turn(s3, client, source, sink):
     assert number > 20
 
 
+def test_credentials_that_expire_at_any_request_are_named(s3, client):
+    """S3 answers an expired token with status 400, and the response to a HEAD request has no body that says why."""
+    for number in count(0, 1 if ALL else 9):
+        failed = s3.fail_request(number, 400, stays_down=True)
+        try:
+            client.run(str(number), s3.files("team/in/day1"), "letters.echo", into=s3.files(f"out/{number}.jsonl"))
+        except ConnectorError as error:
+            assert "planted" in str(error), failed[0]
+        if not failed:
+            break
+    assert number > 20
+
+
 def test_credentials_for_one_prefix_are_enough(s3, client):
     def outside_the_prefix(request):
         key = request.path.removeprefix(f"/{s3.bucket}").lstrip("/")
@@ -147,6 +162,26 @@ def test_a_missing_bucket_is_not_created(s3, client):
     with pytest.raises(BadRequest, match="the bucket 'shoop' does not exist"):
         client.run("job", [b"1"], "letters.echo", into=s3.files("out.txt"))
     assert "shoop" not in str(s3.admin.list_buckets())
+
+
+def test_a_missing_bucket_does_not_finish_a_source(s3, monkeypatch):
+    monkeypatch.setattr("palm.connectors.file_source.BATCH_RECORDS", 1)
+    _, position = read(s3.files("team/in"), batches=1)
+    s3.bucket = "shoop"
+    for start in (None, position):
+        with pytest.raises(ConnectorError, match="the bucket 'shoop' does not exist"):
+            read(s3.files("team/in"), start)
+
+
+@pytest.mark.parametrize("name", ["a[12]", "a*", "a?", "a::b", "::"])
+def test_an_output_path_is_taken_literally(s3, client, tmp_path, name):
+    s3.put("out/a", b"kept")
+    (tmp_path / "a").write_text("kept")
+    path = tmp_path / name / "all.txt"
+    client.run("job", [b"1"], "letters.echo", into=[s3.files(f"out/{name}/all.txt"), Files(path)])
+    assert s3.contents("out/") == {"out/a": b"kept", f"out/{name}/all.txt": b"1\n"}
+    assert ((tmp_path / "a").read_text(), path.read_text()) == ("kept", "1\n")
+    assert read(Files(path))[0] == read(s3.files(f"out/{name}/all.txt"))[0] == [b"1"]
 
 
 @pytest.mark.parametrize("pattern", ["team/in", "team/in/", "team/*/*/*", "team/**/*.jsonl", "team/in/day?/s*"])
@@ -193,3 +228,42 @@ def test_a_local_folder_that_cannot_be_listed_is_not_skipped(tmp_path, monkeypat
     monkeypatch.setattr(os, "scandir", scandir)
     with pytest.raises(ConnectorError, match="planted"):
         read(Files(tmp_path))
+
+
+@pytest.fixture
+def days(tmp_path):
+    """The files in/day1/a/1.txt and in/day2/a/2.txt."""
+    for day in "12":
+        (tmp_path / f"in/day{day}/a").mkdir(parents=True)
+        (tmp_path / f"in/day{day}/a/{day}.txt").write_text(day)
+    return tmp_path / "in"
+
+
+@pytest.mark.parametrize("pattern", ["*/*/*.txt", "day?/a/*", "*/a/2.txt", "day2/*/*"])
+@pytest.mark.parametrize("linked", ["day2", "day2/a", "day2/a/2.txt"])
+def test_a_wildcard_follows_a_link_and_reports_a_broken_one(days, linked, pattern):
+    target = (days / linked).rename(days.parent / "volume")
+    (days / linked).symlink_to(target)
+    expected = [Path(name).read_bytes() for name in sorted(glob.glob(f"{days}/{pattern}"))]
+    assert read(Files(days / pattern))[0] == expected and b"2" in expected
+    target.rename(days.parent / "unmounted")
+    with pytest.raises(ConnectorError, match="does not exist"):
+        read(Files(days / pattern))
+
+
+def test_a_recursive_wildcard_warns_of_a_linked_folder_and_reads_nothing_twice(days, caplog):
+    (days / "latest").symlink_to("day2")
+    (days / "day1/up").symlink_to("..")
+    assert read(Files(days))[0] == [b"1", b"2"]
+    assert "in/latest" in caplog.text and "day1/up" in caplog.text
+
+
+@pytest.mark.parametrize("pattern", ["", "*/*/*.txt", "**/*.txt"])
+def test_a_missing_directory_does_not_finish_a_source(days, pattern, monkeypatch):
+    monkeypatch.setattr("palm.connectors.file_source.BATCH_RECORDS", 1)
+    _, position = read(Files(days / pattern), batches=1)
+    unmounted = days.rename(days.parent / "unmounted")
+    with pytest.raises(ConnectorError, match="does not exist"):
+        read(Files(days / pattern), position)
+    unmounted.rename(days)
+    assert read(Files(days / pattern), position)[0] == [b"2"]
