@@ -321,6 +321,20 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
         ) and b"--name needs a single server" in wrong.stderr
 
 
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("raise ConnectionRefusedError", 1),
+        ("import sqlite3; sqlite3.connect('/no/db')", 1),
+        ("import nothing", 2),
+        ("(", 2),
+    ],
+)
+def test_file_that_may_load_later_gives_a_code_that_is_restarted(tmp_path: Path, line: str, code: int) -> None:
+    (tmp_path / "server.py").write_text(line)
+    assert palm("run", str(tmp_path / "server.py"), "--etcd", "127.0.0.1:1").returncode == code
+
+
 def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
     """A restart would not help. A constructor that raises is retried, because its dependencies may become available."""
     path = tmp_path / "server.py"
