@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
-from palm.journal import forks, named_pipes
+from palm.journal import forks, named_pipes, sqlite_returning
 from palm.ports.journal import TIMEOUT_S, Dialect, Row
 
 LOCK_TIMEOUT_S = 10.0
@@ -89,6 +89,7 @@ class SqliteConnection:
         self._publish = publish
         self._notifications: dict[tuple[str, str], None] = {}
         self._raw = raw
+        self._returning = None if sqlite_returning.IS_BUILT_IN else sqlite_returning.Returning(raw)
         self._url = url
         self._is_read_only = self._refuses_writes = False
         self.is_open = True
@@ -101,6 +102,8 @@ class SqliteConnection:
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         try:
             self._update_write_protection(sql)
+            if self._returning is not None:
+                return self._returning.execute(sql, parameters)
             return self._raw.execute(sql, parameters).fetchall()
         except _FAILURES as error:
             raise self._journal_error(error) from error
@@ -167,4 +170,6 @@ class SqliteConnection:
                 return JournalError(f"{journal} rejected a value: {error}", "data")
         if not isinstance(error, sqlite3.Error):
             return JournalError(f"{journal} rejected a value: {error}", "data")
-        return JournalError(f"{journal} cannot be used: {error}", "refused")
+        is_too_old = sqlite3.sqlite_version_info < (3, 34)
+        hint = f" (this is SQLite {sqlite3.sqlite_version}, but PALM needs 3.34 or later)" if is_too_old else ""
+        return JournalError(f"{journal} cannot be used: {error}{hint}", "refused")

@@ -135,10 +135,11 @@ class Claims:
             "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
             "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END "
             "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
-            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes",
+            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, holder",
             is_whole,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
+        rows = [row[:-1] for row in rows if row[-1]]  # SQLite 3.34 also returns the withheld tasks
         if len(rows) < len(is_whole):
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
         claims = [Claim._make((row[0], self.serial, lane, *row[1:], is_whole[row[0]])) for row in sorted(rows)]
@@ -201,17 +202,18 @@ class Claims:
                 tx.raw.executemany(f"{sql}? WHERE {_IS_CURRENT}", [(*shared, *row) for row in rows])
                 continue
             # One statement for all tasks costs a fraction of one for each. The results travel as one string of bytes.
-            tx.execute(
+            # Without the CASE, the planner expects next to no row to have a holder, and joins in quadratic time.
+            tx.for_tasks(
                 f"{sql}SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
                 "serial, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
                 "CAST(? AS BIGINT[]), CAST(? AS INTEGER[])) AS listed (task, serial, size)) AS ended "
-                f"WHERE number = task AND claim = serial AND {_IS_RUNNING} AND holder = ?",
-                [
-                    *shared,
-                    b"".join(results),
-                    *(f"{{{','.join(map(str, column))}}}" for column in (numbers, serials, sizes)),
-                    self._dispatcher,
-                ],
+                f"WHERE number = task AND CASE WHEN claim = serial THEN {_IS_RUNNING} AND holder = ? END "
+                "AND number {numbers}",
+                numbers,
+                *shared,
+                b"".join(results),
+                *(f"{{{','.join(map(str, column))}}}" for column in (numbers, serials, sizes)),
+                self._dispatcher,
             )
 
     def _store_stages(self, tx: TaskTransaction, outcomes: Sequence[Finished], owner_of: Callable[[Lane], str]) -> None:

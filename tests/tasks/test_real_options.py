@@ -16,6 +16,7 @@ import palm
 from palm.cli.main import main
 from palm.journal.urls import open_journal
 from palm.tasks.claims import Claims
+from palm.tasks.outcomes import Finished
 from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.table import TaskTable
@@ -160,6 +161,22 @@ def test_role_without_ddl_rights_can_use_every_option(postgres_url: str, tmp_pat
         real.serve("--journal", url, script=MARKS)
         assert join.result() == b"join" and isinstance(orphan.info().error, palm.DependencyFailed)
         assert events(tmp_path, "")[::2] == ["start b", "start a", "start join"]
+
+
+def test_storing_results_reads_only_their_own_rows(postgres_url: str) -> None:
+    """The table's statistics say that no task is running, as they usually do."""
+    claims, lane = Claims("palm", "mail", "dispatcher"), Lane(queue_for("mail.send", 0).key)
+    read = (
+        "SELECT SUM(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index WHERE indrelid = 'palm_tasks'::regclass"
+    )
+    with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as opened:
+        client.enqueue_many("mail.send", [b""] * 20_000)
+        with task_transaction(opened, "palm") as tx:
+            tx.execute("ANALYZE palm_tasks")
+            claimed, _ = claims.claim(tx, lane, 0, 1_000, 1_000, "TRUE")
+            [(before,)] = tx.execute(read)
+            claims.record(tx, [Finished(claim, [b""], "-", 1, False) for claim in claimed], str)
+            assert tx.execute(read)[0][0] - before < 10_000 and len(claims.held(tx)) == 0
 
 
 def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
