@@ -7,6 +7,7 @@ from typing import Iterable, Iterator, Mapping
 
 from palm.core.message import FunctionCounts
 from palm.gateway.journal_watch import JournalView
+from palm.gateway.redaction import redact
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
@@ -72,6 +73,14 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
         for state in (*HEALTHY_STATES, *BROKEN_STATES)
     ]
     yield from _family("palm_instances", "gauge", "Instances by state, as in palm ps", instances)
+    unable = Counter({(server, ""): 0 for server in servers})
+    unable.update(
+        (status.instance.server, status.task_problem) for status in observation.instances if status.task_problem
+    )
+    causes = [
+        (_labels(server=server, cause=redact(cause, "cause")), count) for (server, cause), count in unable.items()
+    ]
+    yield from _family("palm_task_workers_failing", "gauge", "Instances that cannot claim tasks, by cause", causes)
     backlog = observation.backlog()
     memory: Counter[str] = Counter()
     for status in observation.instances:

@@ -95,15 +95,26 @@ class TaskRoutes:
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             task = await self._client.enqueue(route, payload, id=id, **options)
-        with suppress(NoSuchTask):  # it has already expired
-            if id is not None and await self._route_of(id) != parse_route(route):
-                text = f"the id {id!r:.200} belongs to a task for another route: use a new id or Idempotency-Key"
-                raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
+            warning = "" if id is None else await self._check_repeat(id, parse_route(route), payload)
         body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
-        return _accepted(request, body, "id", "delay", "at", "expires", "key", "after", "keep")
+        return _accepted(request, body, "id", "delay", "at", "expires", "key", "after", "keep", warning=warning)
 
     async def _route_of(self, id: str) -> Route:
         return await self._client.use_tasks(lambda table: table.route(id))
+
+    async def _check_repeat(self, id: str, route: Route, payload: bytes) -> str:
+        """Compare a request with the task that has its id. Refuses another route, and returns a warning for another
+        payload.
+        """
+        with suppress(NoSuchTask):  # it has already expired
+            stored_route, stored_payload = await self._client.use_tasks(lambda table: table.request(id))
+            advice = "use a new id or Idempotency-Key"
+            if stored_route != route:
+                text = f"the id {id!r:.200} belongs to a task for another route: {advice}"
+                raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
+            if stored_payload != payload:
+                return f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {advice}"
+        return ""
 
     async def _list(self, request: web.Request) -> web.Response:
         _refuse_repeated(request, "state", "server", "function", "id")
@@ -166,9 +177,11 @@ class TaskRoutes:
 
     async def _replay(self, request: web.Request) -> web.Response:
         info = await self._find(request)
-        await self._access.require(await self._route_of(info.id))
+        routes = await self._client.use_tasks(lambda table: table.routes_of_replay(info.id))
+        for route in sorted(routes):
+            await self._access.require(route)
         try:
-            await self._client.task(info.id).replay()
+            await self._client.use_tasks(lambda table: table.replay(info.id, routes))
         except BadRequest as error:
             raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
         return _accepted(request, {"id": info.id})
@@ -243,24 +256,31 @@ def _require_call_or_operate(request: web.Request) -> None:
         require_scope(granted_scopes(request), Scope.CALL, f"{request.method} {request.path:.200}")
 
 
-def _accepted(request: web.Request, task: dict[str, Any], *parameters: str) -> web.Response:
+def _accepted(request: web.Request, task: dict[str, Any], *parameters: str, warning: str = "") -> web.Response:
     url = _url(request, task["id"])
-    return _respond(request, task | {"url": url}, *parameters, status=202, headers={"Location": url})
+    return _respond(request, task | {"url": url}, *parameters, status=202, headers={"Location": url}, warning=warning)
 
 
 def _respond(
-    request: web.Request, body: Any, *parameters: str, status: int = 200, headers: dict[str, str] | None = None
+    request: web.Request,
+    body: Any,
+    *parameters: str,
+    status: int = 200,
+    headers: dict[str, str] | None = None,
+    warning: str = "",
 ) -> web.Response:
-    """Return a JSON response, with a warning if the query has other names than the route's `parameters`.
+    """Return a JSON response, with `warning`, and one if the query has other names than the route's `parameters`.
 
     Such a request is not refused, because programs written for earlier releases may add parameters of their own.
     """
     if unknown := sorted(request.query.keys() - parameters):
         text = f"ignored unknown query parameters {unknown!a:.200}; expected {', '.join(parameters) or 'none'}"
         _warn_once(text)
-        headers = (headers or {}) | {"Palm-Warning": text}
+        warning = f"{warning}; {text}" if warning else text
+    if warning:
+        headers = (headers or {}) | {"Palm-Warning": warning}
         if isinstance(body, dict):
-            body = {"warning": text} | body
+            body = {"warning": warning} | body
     return web.json_response(body, status=status, headers=headers)
 
 

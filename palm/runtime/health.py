@@ -55,7 +55,6 @@ class InstanceHealth:
             [
                 *(problem.reason for cause, problem in self._problems.items() if cause != CHILD_START_CAUSE),
                 *self._hangs.values(),
-                self.task_problem,
             ]
         )
 
@@ -80,7 +79,8 @@ class InstanceHealth:
         return not any(function in problem.functions for problem in self._problems.values())
 
     def report_task_problem(self, cause: str) -> None:
-        self.task_problem = cause and _join([f"cannot claim tasks: {cause}"])
+        # A database names the cause last, after the addresses and roles.
+        self.task_problem = cause and one_line(f"cannot claim tasks: {cause}")[: 3 * MAX_REASON_LENGTH]
 
     def report_hang(self, cause: str, description: str) -> None:
         """Record that a function is hung, or clear that state if `description` is empty."""

@@ -318,6 +318,8 @@ class Dispatcher:
         ended = {outcome.claim[:2] for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
         self._held -= ended
         self._revoked -= ended
+        if outcomes:
+            self._core.world.submit(partial(self._remote.count, outcomes))
         if reads_roster:
             self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
         for lane, claimed in sent.items():

@@ -107,8 +107,8 @@ class Task(_Handle):
     def cancel(self) -> bool:
         """Cancel the task. A waiting task will not run.
 
-        A function that is already running is not interrupted, but it can poll `self.message.cancelled`. The result of
-        the running function is discarded.
+        No later stage starts. A running generator is closed at its next `yield`, and a function with `process=True` is
+        killed. Any other function continues, but can poll `self.message.cancelled`, and its result is discarded.
 
         Returns:
             False if the task had already finished.
@@ -119,8 +119,11 @@ class Task(_Handle):
     def replay(self) -> None:
         """Run a failed or cancelled task again, with the same id and payload, and with its retry count reset.
 
+        The task waits for an earlier run that has not returned. If an `at_most_once` stage has finished, the task
+        resumes at the stage that failed instead of the first.
+
         Raises:
-            palm.errors.BadRequest: The task has not failed.
+            palm.errors.BadRequest: The task has not failed, or cannot be resumed after an `at_most_once` stage.
         """
         self._run(TaskTable.replay)
 

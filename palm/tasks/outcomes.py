@@ -97,6 +97,15 @@ class Released(NamedTuple):
 Outcome = Finished | Failed | Crashed | Unstarted | Released
 
 
+def counted_as(outcome: Outcome) -> str:
+    """Return the field of `RouteCounts` for an outcome, or "" if it does not count."""
+    if isinstance(outcome, Finished):
+        return "succeeded" if outcome.is_final else ""
+    if isinstance(outcome, Failed):
+        return "redelivered" if outcome.retry else "failed"
+    return "redelivered" if isinstance(outcome, Crashed) else ""
+
+
 def outcome_of_failure(claim: Claim, status: int, payload: Payload, route: Route, *, is_once: bool) -> Failed | Crashed:
     """Return the outcome of a claim whose message for `route` has ended without a result."""
     if status == Status.UNKNOWN_FATE:

@@ -7,8 +7,8 @@ client's thread.
 
 from __future__ import annotations
 
-from collections import deque
-from math import ceil
+from collections import Counter, deque
+from math import ceil, inf
 from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core.message import Peer
@@ -17,11 +17,12 @@ from palm.core.route import Branching, Route, Stage
 from palm.errors import JobCancelled, NoSuchFunction, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.local_runner import UNLIMITED_SLOTS
-from palm.tasks.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted
+from palm.tasks.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
 from palm.tasks.pace import MAX_AHEAD
 from palm.tasks.records import Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Member
 from palm.tasks.route_job import RouteJob
+from palm.wire.client_record import RouteCounts
 
 IDLE_TIMEOUT_NS = 10_000_000_000
 """How long a lane's jobs stay open after it has run out of tasks."""
@@ -49,7 +50,7 @@ class RemoteRunner:
     """The dispatcher's thread takes `outcomes`, and `wake` is called when there are new ones."""
 
     def __init__(self, engine: ClientEngine, server: str, wake: Callable[[], None]) -> None:
-        engine.reporter.close()  # operators see tasks in the journal, and must not cancel the jobs that carry them
+        engine.reporter.server = ""  # a function waits for its calls, but not for the background tasks sent here
         engine.directory.follow(server)
         self.outcomes: deque[Outcome] = deque()
         self._engine = engine
@@ -59,15 +60,16 @@ class RemoteRunner:
         """The open jobs, by lane and number of stages."""
         self._used_at: dict[Lane, int] = {}
         self._dispatchers: Mapping[str, Member] = {}
-        self._unlisted_since: dict[Peer, int] = {}
+        self._unlisted_since: dict[Peer, float] = {}
         self._without_dispatcher: set[Peer] = set()
 
     def on_roster(self, dispatchers: Mapping[str, Member]) -> None:
         """Take note of the journal's dispatchers, this one included, and close idle jobs."""
         now, instances = self._engine.host.now(), [link.instance for link in self._engine.node.instances()]
         self._dispatchers = dispatchers
+        # An instance whose dispatcher was taken for dead does not count as having none.
         self._unlisted_since = {
-            one.peer: self._unlisted_since.get(one.peer, now) for one in instances if one.peer not in dispatchers
+            one.peer: inf if one.peer in dispatchers else self._unlisted_since.get(one.peer, now) for one in instances
         }
         self._without_dispatcher = {peer for peer, since in self._unlisted_since.items() if now - since >= UNLISTED_NS}
         for key, job in list(self._jobs.items()):
@@ -123,6 +125,12 @@ class RemoteRunner:
                 claims = claims[count:]
         if claims:
             job.send(claims, None)
+
+    def count(self, outcomes: Sequence[Outcome]) -> None:
+        """Add stored outcomes, wherever their stages ran, to the counts by route that the client reports."""
+        for (lane, field), number in Counter((one.claim.lane, counted_as(one)) for one in outcomes).items():
+            if field:
+                self._engine.tally.add(lane.queue.route, RouteCounts(**{field: number}))
 
     def revoke(self, claims: Collection[ClaimId]) -> None:
         for job in list(self._jobs.values()):

@@ -65,6 +65,7 @@ class RouteJob:
             window=1 << 24,
             window_bytes=1 << 62,
             at_most_once=True,
+            is_hidden=True,
             priority=lane.queue.priority,
             metadata=encode_task_metadata(stored_stages=stored_stages),
         )

@@ -43,6 +43,8 @@ DISPATCHER_TIMEOUT_S = 10.0
 MAX_GROUPED_TASKS = 10_000
 """How many of the latest failed tasks are grouped by their errors."""
 
+MAX_OVERDUE_TASKS = 50
+
 MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
 
@@ -110,6 +112,10 @@ class OverdueTask(NamedTuple):
     instance: str
     running_s: float
 
+    @property
+    def server(self) -> str:
+        return self.route.partition(".")[0]
+
     def __str__(self) -> str:
         task = f"task {self.id!r}" if self.id else "a deleted task"
         holds = "" if self.key is None else f", and holds {key_text(self.key)}"
@@ -156,6 +162,11 @@ class TaskTable:
 
     def route(self, id: str) -> Route:
         return parse_queue(self._look_up(id, "queue")[0]).route
+
+    def request(self, id: str) -> tuple[Route, bytes]:
+        """Return a task's route and payload."""
+        queue, payload = self._look_up(id, "queue, payload")
+        return parse_queue(queue).route, bytes(payload)
 
     def _read(self, id: str, columns: str) -> Row:
         """Return `columns`, which start with the row number, and then those of `TaskInfo`. If the task's time to start
@@ -225,12 +236,12 @@ class TaskTable:
         """Return the routes of the tasks that `replay` would queue."""
         with self._transaction() as tx:
             number, queue = self._find(tx.raw, id, "number, queue")
-            routes, found, seen = {parse_queue(queue).route}, {number}, {number}
-            while dependents := blocking.failed_dependents(tx, found):
-                routes.update(dependents.values())
-                found = dependents.keys() - seen
-                seen |= found
-        return routes
+            routes, found = {number: parse_queue(queue).route}, {number}
+            while found:
+                dependents = blocking.failed_dependents(tx, found)
+                found = dependents.keys() - routes.keys()
+                routes |= dependents
+        return set(routes.values())
 
     def replay_failed(self, server: str | None = None, function: str = "") -> int:
         """Queue the failed tasks that match again, except cancelled ones and those that `replay` refuses. Returns how
@@ -395,7 +406,7 @@ class TaskTable:
             OverdueTask("" if id.startswith("\t") else id, parse_queue(queue).text, key, holder, time.time() - since)
             for id, queue, key, holder, since in rows
         ]
-        return sorted(found, key=lambda task: -task.running_s)
+        return sorted(found, key=lambda task: -task.running_s)[:MAX_OVERDUE_TASKS]
 
     def has_dispatcher(self, server: str) -> bool:
         with self.journal.transaction(read_only=True) as tx:

@@ -96,6 +96,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     """The reason why the instance is not accepting messages, if any: either a health check is failing, or a function is
     still running after its timeout.
     """
+    task_problem: str = ""
+    """The reason why the instance cannot claim background tasks, if any. It still answers calls."""
 
 
 class CancelJob(Struct, tag="cancel"):

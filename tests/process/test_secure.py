@@ -186,6 +186,10 @@ def test_gateway_accepts_only_tasks_that_it_could_call(users: Etcd, ledger: Runn
             assert client.tasks() == [] and client.schedules() == []
             client.enqueue("ledger.post", id="theirs").cancel()
             assert http.post("/tasks/theirs/replay").status_code == 403
+            parent = client.enqueue("ledger.caller", id="ours")
+            dependent = client.enqueue("ledger.post", after=client.enqueue("ledger.caller", after=parent))
+            parent.cancel()
+            assert http.post("/tasks/ours/replay").status_code == 403 and dependent.state == "failed"
             ledger.interrupt()
             ledger.wait()
             routes = "ledger.caller", "ledger.caller", "ledger.keep"

@@ -156,6 +156,9 @@ def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(
     assert (status["id"], status["state"], status["results"]) == (id, "done", [{"text": "acme"}])
     again = http.post("/enqueue/ledger.header", content="other", headers={"Idempotency-Key": id.replace("ü", "u")})
     assert http.get(f"{again.headers['Location']}/result?wait=30").status_code == 204
+    same, other = (http.post("/enqueue/ledger.header", params={"id": id}, content=text) for text in ("X-Tenant", "X"))
+    assert (same.status_code, other.status_code) == (202, 202) and "Palm-Warning" not in same.headers
+    assert other.json()["warning"] == other.headers["Palm-Warning"] and "ignored this payload" in other.text
     assert http.get(f"{status['url']}/result").content == b"acme"
     document = http.get("/openapi.json").json()
     for name, value in ("Accepted", accepted.json()), ("Task", status):

@@ -271,7 +271,7 @@ class Reporter:
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
 
     def _is_listed(self, number: int, job: JobState, now: int) -> bool:
-        if job.parent is not None or job.ended:
+        if job.parent is not None or job.ended or job.spec.is_hidden:
             return False
         if job.endless:
             return self._unanswered_calls(number, job) > 0 and self._stalled_s(number, now) > 0

@@ -54,7 +54,7 @@ class Tally:
         """Add a job's counts to the totals of its route, before the client discards the job."""
         self.totals.pop(number, None)
         self.queues.pop(number, None)
-        if (job := self._jobs.get(number)) is not None:
+        if (job := self._jobs.get(number)) is not None and not job.spec.is_hidden:
             self.add(job.full_route, self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
@@ -68,7 +68,11 @@ class Tally:
 
     def by_route(self) -> dict[str, RouteCounts]:
         """Return the message counts of each route since the client started. The counts never decrease."""
-        labels = {number: self._label(job.full_route) for number, job in self._jobs.items() if job.parent is None}
+        labels = {
+            number: self._label(job.full_route)
+            for number, job in self._jobs.items()
+            if job.parent is None and not job.spec.is_hidden
+        }
         counts = dict(self._closed)
         for number, label in labels.items():
             counts[label] = counts[label].plus(self.counts_of(number))
