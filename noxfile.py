@@ -179,6 +179,8 @@ def whole(session: nox.Session) -> None:
     session.run("pytest", *compared, "tests/connectors/test_failing_requests.py", env={"PALM_ALL_EXAMPLES": "yes"})
     real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
     session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
+    tasks = ("tests/tasks/test_model.py", "tests/tasks/test_real_claims.py::test_soak")
+    session.run("pytest", *tasks, "--timeout=0", env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 
 
