@@ -6,7 +6,6 @@ import asyncio
 import random
 import time
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,9 +18,8 @@ from palm.core.server.forwarder import Forwarder
 from palm.runtime.fast_path import IdleFastPath
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
-from palm.scenario.world import ClockBlock
-from palm.sim.kernel import NANOSECONDS
 from palm.testing import simulate
+from tests.tasks.mail import Mail
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 ENTRY_POINTS = [
@@ -149,10 +147,20 @@ def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkey
     )
 
 
-def test_tasks_go_to_the_same_instances_with_and_without_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker prefers its own instance for the tasks that it has claimed."""
-    scenario = replace(load(SCENARIOS / "durable/tasks.yaml"), clock=ClockBlock(limit_ns=8 * NANOSECONDS))
-    assert compare(monkeypatch, lambda: run(scenario, 1).trace_hash)["ClientFastPath.handle"]
+def test_tasks_and_calls_share_a_thread_alike_with_and_without_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A dispatcher must learn that the thread is taken by a call that has bypassed the scheduler."""
+
+    def play() -> str:
+        with simulate(Mail, name="mail", seed=1) as sim:
+            client = sim.client()
+            for _ in range(3):
+                task = client.enqueue("mail.nap", 0.1, delay=0.5)
+                for _ in range(4):
+                    client.call("mail.nap", 0.2)
+                task.result()
+            return sim.trace_hash
+
+    assert compare(monkeypatch, play)["ServerFastPath.record_running"]
 
 
 @pytest.mark.long

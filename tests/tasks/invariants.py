@@ -104,7 +104,8 @@ class History:
             order = self.orders.get(run.task)
             assert not order or run.caller == order.route[0].partition(".")[0], f"{run} has the wrong caller"
             if run.row is not None and not self._had("rollback", None, 0, run.start):
-                is_ending = self._did(run.task, ("cancel", "delete"), run.start - LEASE_S, run.start)
+                # The row is read with uncommitted changes, and an operation is recorded only when it has returned.
+                is_ending = self._did(run.task, ("cancel", "delete"), run.start - LEASE_S, run.start + 0.01)
                 assert run.row[0] == "running" or is_ending, f"started without a claim: {run}"
                 assert (run.task, run.stage, run.row) not in seen, f"one claim started twice: {run}"
                 seen.add((run.task, run.stage, run.row))
