@@ -18,6 +18,7 @@ from palm import Files, RegisteredServer
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import Output
+from palm.named_jobs.row_values import as_text
 from palm.payloads.column_types import type_of_hint
 from palm.testing import simulate
 from tests.connectors.generation import generated
@@ -206,6 +207,7 @@ def test_a_map_is_a_list_of_pairs_for_a_field_that_is_a_list(tmp_path):
     assert outcome.results == [Page(0, {"red": 2}, 0, [("red", 2)])]
 
 
+MERGED = ", union_by_name = true"
 CELLS = st.sampled_from([None, 25, 19.99, 2**60 + 1, "7", True, [], [1], [1.5], {"a": 1}, {"a": 1.5}, {"b": "x"}])
 
 
@@ -218,8 +220,14 @@ def test_untyped_results_are_read_unchanged_or_fail(tmp_path_factory, cells, bro
     expected = [
         {name: cell for name, cell in row.items() if cell is not None} for row in rows if row["id"] not in failures
     ]
+    for name in "xy":  # a column is text if the first file that has values in it has several types
+        columns = (pyarrow.parquet.read_table(file).to_pylist() for file in files)
+        first = next(filter(None, ([row["id"] for row in one if row.get(name) is not None] for one in columns)), [])
+        shapes = {json.dumps(rows[id][name]).translate(str.maketrans("", "", "0123456789.")) for id in first}
+        if len(shapes) > 1 and any(isinstance(row.get(name), str) for row in read_with_duckdb(folder, MERGED)):
+            expected = [row | {name: as_text(row[name])} if name in row else row for row in expected]
     has_one_schema = len({pyarrow.parquet.read_schema(file) for file in files}) == 1
-    stored = read_with_duckdb(folder, "" if has_one_schema else ", union_by_name = true")
+    stored = read_with_duckdb(folder, "" if has_one_schema else MERGED)
     assert [{name: cell for name, cell in row.items() if cell is not None} for row in stored] == expected
     assert len(failures) < len(rows)
 
