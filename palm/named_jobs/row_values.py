@@ -210,6 +210,11 @@ def _float_or_decimal(text: str) -> float | Decimal:
 _decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
 
 
+def _parse_double(number: Decimal) -> float | Decimal:
+    """Convert a float's shortest digits, or the 17 digits that PostgreSQL writes for some floats above 2**53."""
+    return float(number) if fits_float(number) or Decimal(f"{float(number):.17g}") == number else number
+
+
 def _parse_bytes(text: str) -> bytes:
     """Parse base64, or PostgreSQL's hexadecimal format, which cannot be mistaken for base64."""
     return bytes.fromhex(text[2:]) if text.startswith("\\x") else base64.b64decode(text, "-_", validate=True)
@@ -233,7 +238,7 @@ def _iso_parser(cls: Any, pattern: str) -> Callable[[str], Any]:
 _PARSERS: dict[tuple[str, type], Callable[[Any], Any]] = {
     ("bool[int]", int): {0: False, 1: True}.__getitem__,
     ("double", int): lambda number: float(number) if fits_float(number) else number,
-    ("double", Decimal): lambda number: float(number) if fits_float(number) else number,
+    ("double", Decimal): _parse_double,
     ("double", str): _NON_FINITE.__getitem__,
     ("decimal", int): Decimal,
     ("decimal", float): lambda number: Decimal(repr(number)),

@@ -206,6 +206,14 @@ def test_a_query_runs_under_the_sessions_settings_and_leaves_them(postgres_url):
     assert rows == [{"n": n, "at": "2024-01-01T15:00:00+00:00", "zone": "Asia/Tokyo"} for n in range(1, 21)]
 
 
+def test_a_float_that_postgresql_writes_with_17_digits_stays_a_float(postgres_url, letters, tmp_path):
+    floats = [-6.545406693005477e16, -3.631329168567226e16, 1.29356635344447e16]
+    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as client:
+        source = Query("SELECT unnest(?::float8[]) AS x", [floats], url=postgres_url)
+        client.run("job", source, "letters.echo", into=Table("t", url=postgres_url))
+    assert Database(postgres_url)("SELECT x FROM t ORDER BY x") == [(x,) for x in floats]
+
+
 def test_a_widened_column_keeps_its_floats_under_any_settings(postgres_url):
     table = Table("t", url=with_settings(postgres_url, {"extra_float_digits": "0"}))
     write(table, {"x": 0.1 + 0.2}, token="first")
