@@ -275,7 +275,8 @@ class BlockingWorker:
             self._outcomes = []
 
     def on_message(self, message: AdapterMessage, context: Work | None) -> None:
-        number = context.invocation.number if context and isinstance(context.invocation, SubmittedWork) else 0
+        submitted = context and (context.together or [context])[0].invocation
+        number = submitted.number if isinstance(submitted, SubmittedWork) else 0
         if isinstance(message, FunctionRequest):
             self._unanswered[message.number] = number
         if not isinstance(message, Native):
