@@ -334,9 +334,13 @@ def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
     require("node")
     jar = tmp_path / "words.jar"
     with ZipFile(jar, "w") as archive:
-        archive.writestr("META-INF/MANIFEST.MF", "Manifest-Version: 1.0\nMain-Class: Words\n")
-        for file in Path(classes).rglob("*.class"):
-            archive.write(file, file.relative_to(classes))
+        folder, *libraries = classes.split(":")
+        class_path = "\n  ".join(Path(library).as_uri() for library in libraries)
+        archive.writestr(
+            "META-INF/MANIFEST.MF", f"Manifest-Version: 1.0\nMain-Class: Words\nClass-Path: {class_path}\n"
+        )
+        for file in Path(folder).rglob("*.class"):
+            archive.write(file, file.relative_to(folder))
     with cluster() as made:
         made.serve("--name", "java", script=str(jar))
         made.serve("--name", "node", script=str(ROOT / "javascript/examples/words.js"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
 import palm
@@ -9,6 +11,7 @@ from palm.core.effect import Invoke
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp
 from palm.core.message import Cancel, Control, Failure, Header, Instance, JobId, Leave, Peer, Ping, Status
 from palm.core.route import parse_route
+from palm.ports.registry import Record
 from palm.runtime.security.membership import Membership
 from palm.runtime.security.rights import Rights, refusal
 from palm.sim.world import World
@@ -102,9 +105,12 @@ def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> Non
     events, message = list[Event](), list[str]()
     membership = Membership(World(1).host("caller"), "palm")
     post = membership.hide_open_instances(events.append, message.append)
+    revisions = count(1)
 
     def set_state(state: State) -> None:
-        membership._on_state_record(secure_key("palm"), encode_state(state))
+        key, value, revision = secure_key("palm"), encode_state(state), next(revisions)
+        membership._record.records[key] = Record(key, value, 1, revision, revision)
+        membership._on_state_record(key, value)
 
     old, other = (Instance(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
     keyed = Instance(server="one", peer=other.peer, address=f"tcp://{'0f' * 32}@h:1", functions=())

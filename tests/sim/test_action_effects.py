@@ -142,7 +142,7 @@ EFFECTIVE_STEPS: dict[str, list[tuple[str, str]]] = {
 """The keys of each action, and an extra script step. All run at 1.1 s, during the job, except those in
 `LATER_START_TIMES`."""
 
-LATER_START_TIMES = {"open": "at: 5s", "journal.lose-commits": "at: 1500ms"}
+LATER_START_TIMES = {"open": "at: 5s", "journal.lose-commits": "at: 1800ms"}
 """Actions that must wait for a slow earlier step, or for the journal to list the last job."""
 
 INEFFECTIVE_STEPS: dict[str, str] = {

@@ -372,7 +372,7 @@ def test_a_named_job_survives_a_kill_before_its_client_has_connected(sim, monkey
             return word.upper()
 
     sim.serve(Words, name="words")
-    inject_once(sim, "COMMIT", "after", Kill())
+    inject_once(sim, "COMMIT to the journal: palm_jobs", "after", Kill())
     client = sim.client()
     run = client.run("shout", ["a", "b"], "words.upper", returns=str)
     assert [outcome.results for outcome in run.outcomes()] == [["A"], ["B"]] and client.process.kills == 1
