@@ -109,7 +109,9 @@ def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> Non
 
     def set_state(state: State) -> None:
         key, value, revision = secure_key("palm"), encode_state(state), next(revisions)
-        membership._record.records[key] = Record(key, value, 1, revision, revision)
+        membership._record.records[key] = Record(
+            key=key, value=value, create_revision=1, mod_revision=revision, version=revision
+        )
         membership._on_state_record(key, value)
 
     old, other = (Instance(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
