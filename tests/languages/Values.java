@@ -145,6 +145,11 @@ public class Values extends Records implements Identified<UUID> {
     }
 
     @PalmFunction
+    public List<Map<String, Attachment>> folders(List<Map<String, Attachment>> value) {
+        return value;
+    }
+
+    @PalmFunction
     public Ring ring(Ring value) {
         return value;
     }
@@ -152,7 +157,7 @@ public class Values extends Records implements Identified<UUID> {
     /** Switches to a mapper of the user's, or back. */
     @PalmFunction
     public void ownMapper(boolean isOwn) {
-        Json.useMapper(isOwn ? new ObjectMapper().setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE) : Json.newMapper());
+        Json.useMapper(isOwn ? new ObjectMapper() {}.setPropertyNamingStrategy(PropertyNamingStrategies.SNAKE_CASE) : Json.newMapper());
     }
 
     public static void main(String[] arguments) {

@@ -99,11 +99,18 @@ def test_jacksons_annotations_apply(client: Client) -> None:
     assert_rejected(client, "values.flat", {"more": 1}, "missing field home_city")
 
 
-def test_type_ids_and_object_ids_are_written_back(client: Client) -> None:
+@pytest.mark.parametrize("is_own_mapper", [False, True])
+def test_type_ids_and_object_ids_are_written_back(client: Client, is_own_mapper: bool) -> None:
     """The result's type argument is erased at run time."""
     page = {"items": [{"kind": "nothing"}], "first": {"kind": "blob", "data": "", "extra": None}}
-    assert echo(client, "attachments", page) == page
-    assert echo(client, "ring", {"@id": 1, "next": 1}) == {"@id": 1, "next": 1}
+    folders = [{"first": page["first"]}]
+    client.call("values.ownMapper", is_own_mapper)
+    try:
+        assert echo(client, "attachments", page) == page
+        assert echo(client, "folders", folders) == folders
+        assert echo(client, "ring", {"@id": 1, "next": 1}) == {"@id": 1, "next": 1}
+    finally:
+        client.call("values.ownMapper", False)
 
 
 def test_key_that_is_repeated_after_a_complete_record_is_rejected(client: Client) -> None:

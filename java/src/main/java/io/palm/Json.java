@@ -51,7 +51,7 @@ public final class Json {
      */
     public static ObjectMapper newMapper() {
         return JsonMapper.builder(newFactory())
-            .addModules(new Jdk8Module(), new JavaTimeModule(), new ParameterNamesModule(), new JsonModule())
+            .addModules(new Jdk8Module(), new JavaTimeModule(), new ParameterNamesModule(), new JsonModule(), TypeIdSerializer.newModule())
             .accessorNaming(new JsonModule.RecordAccessors())
             .enable(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
             .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES, DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
@@ -60,11 +60,15 @@ public final class Json {
     }
 
     /**
-     * Makes every server and client of this process use a mapper, whose own settings then decide what is accepted. Call
-     * this before you create a {@link PayloadType}, and before {@link Palm#serve} or in its factory.
+     * Makes every server and client of this process use a copy of a mapper, whose own settings then decide what is
+     * accepted. Call this after you configure the mapper, before you create a {@link PayloadType}, and before
+     * {@link Palm#serve} or in its factory.
      */
+    @SuppressWarnings("serial") // never serialized
     public static void useMapper(ObjectMapper replacement) {
-        mapper = Objects.requireNonNull(replacement, "mapper");
+        // The application may share its mapper, so only a copy gets the module. copy() fails for a subclass that does not override it.
+        ObjectMapper copy = new ObjectMapper(Objects.requireNonNull(replacement, "mapper")) {};
+        mapper = copy.registerModule(TypeIdSerializer.newModule());
     }
 
     static ObjectMapper mapper() {

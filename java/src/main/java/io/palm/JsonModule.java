@@ -2,7 +2,6 @@ package io.palm;
 
 import com.fasterxml.jackson.annotation.JacksonAnnotation;
 import com.fasterxml.jackson.annotation.JsonFormat;
-import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.core.JsonGenerator;
 import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.databind.BeanDescription;
@@ -29,7 +28,6 @@ import com.fasterxml.jackson.databind.module.SimpleModule;
 import com.fasterxml.jackson.databind.ser.BeanSerializerBuilder;
 import com.fasterxml.jackson.databind.ser.BeanSerializerModifier;
 import com.fasterxml.jackson.databind.ser.ContextualSerializer;
-import com.fasterxml.jackson.databind.ser.std.BeanSerializerBase;
 import com.fasterxml.jackson.databind.ser.std.StdKeySerializers;
 import com.fasterxml.jackson.databind.ser.std.StdScalarSerializer;
 import com.fasterxml.jackson.databind.util.ClassUtil;
@@ -61,13 +59,6 @@ final class JsonModule extends SimpleModule {
                     checkIsBean(bean.getType());
                 }
                 return builder;
-            }
-
-            @Override
-            public JsonSerializer<?> modifySerializer(SerializationConfig config, BeanDescription bean, JsonSerializer<?> serializer) {
-                JsonTypeInfo typing = bean.getClassAnnotations().get(JsonTypeInfo.class);
-                boolean hasTypeId = typing != null && typing.use() != JsonTypeInfo.Id.NONE && serializer instanceof BeanSerializerBase;
-                return hasTypeId ? new TypeIdSerializer(bean.getType(), serializer) : serializer;
             }
 
             @Override

@@ -2,15 +2,21 @@ package io.palm;
 
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.core.JsonGenerator;
+import com.fasterxml.jackson.databind.BeanDescription;
 import com.fasterxml.jackson.databind.BeanProperty;
 import com.fasterxml.jackson.databind.JavaType;
 import com.fasterxml.jackson.databind.JsonMappingException;
 import com.fasterxml.jackson.databind.JsonSerializer;
+import com.fasterxml.jackson.databind.Module;
+import com.fasterxml.jackson.databind.SerializationConfig;
 import com.fasterxml.jackson.databind.SerializerProvider;
 import com.fasterxml.jackson.databind.jsontype.TypeSerializer;
+import com.fasterxml.jackson.databind.module.SimpleModule;
+import com.fasterxml.jackson.databind.ser.BeanSerializerModifier;
 import com.fasterxml.jackson.databind.ser.ContextualSerializer;
 import com.fasterxml.jackson.databind.ser.PropertyWriter;
 import com.fasterxml.jackson.databind.ser.ResolvableSerializer;
+import com.fasterxml.jackson.databind.ser.std.BeanSerializerBase;
 import com.fasterxml.jackson.databind.util.NameTransformer;
 import java.io.IOException;
 import java.util.Iterator;
@@ -25,9 +31,22 @@ final class TypeIdSerializer extends JsonSerializer<Object> implements Contextua
     private volatile TypeSerializer typeId;
 
     @SuppressWarnings("unchecked") // it only gets values of its type
-    TypeIdSerializer(JavaType type, JsonSerializer<?> standard) {
+    private TypeIdSerializer(JavaType type, JsonSerializer<?> standard) {
         this.type = type;
         this.standard = (JsonSerializer<Object>) standard;
+    }
+
+    /** Returns a module that applies this serializer to every class with {@code @JsonTypeInfo}. */
+    @SuppressWarnings("serial") // never serialized
+    static Module newModule() {
+        return new SimpleModule("palm-type-ids").setSerializerModifier(new BeanSerializerModifier() {
+            @Override
+            public JsonSerializer<?> modifySerializer(SerializationConfig config, BeanDescription bean, JsonSerializer<?> serializer) {
+                JsonTypeInfo typing = bean.getClassAnnotations().get(JsonTypeInfo.class);
+                boolean hasTypeId = typing != null && typing.use() != JsonTypeInfo.Id.NONE && serializer instanceof BeanSerializerBase;
+                return hasTypeId ? new TypeIdSerializer(bean.getType(), serializer) : serializer;
+            }
+        });
     }
 
     @Override
