@@ -19,6 +19,7 @@ from palm.net.threads.shared_loop import SharedLoop
 from palm.runtime.fast_path import IdleFastPath
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.runtime.user_code.queues import fold
+from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import Outcomes
 
 SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and may always return None
@@ -96,7 +97,12 @@ def _record(frame, event, _) -> None:
 
 
 def prepare_server() -> None:
+    def mark_and_pause(*arguments):
+        mark_unwanted(*arguments)
+        time.sleep(0.005)  # lets the function see its cancellation and return, as a thread switch here would
+
     install(setattr)
+    mark_unwanted, Invocation.mark_unwanted = Invocation.mark_unwanted, mark_and_pause
     threading.setprofile(_record)
     sys.setprofile(_record)
 
