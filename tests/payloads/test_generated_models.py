@@ -108,6 +108,89 @@ class Item(pydantic.BaseModel, frozen=True):
     count: int = 1
 
 
+class Line(pydantic.BaseModel, frozen=True):
+    name: str
+    count: int = 1
+    ticket: int = pydantic.Field(default_factory=NUMBERS.__next__)  # like uuid4, it gives the receiver another value
+    wait: datetime.timedelta = datetime.timedelta(400)  # PALM rewrites pydantic's JSON for this duration
+
+
+LINES = st.lists(
+    st.fixed_dictionaries(
+        {"name": st.text("abc", max_size=2)},
+        optional={"count": st.integers(1, 2), "ticket": st.integers(0, 1), "wait": st.sampled_from([1, 4e7, 5e7])},
+    ).map(Line.model_validate),
+    unique_by=lambda line: line.name,
+    max_size=5,
+)
+
+
+def by_name(lines):
+    return sorted(lines, key=lambda line: line.name)
+
+
+def sort_in_place(order):
+    order.lines.sort(key=lambda line: line.name)
+    return order
+
+
+def rewritten(lines):
+    return [{**line.model_dump(), "label": line.name * 2} for line in by_name(lines) if line.name != "c"]
+
+
+Unsorted = pydantic.create_model("Unsorted", lines=(list[Line], []))
+SortedByModel = pydantic.create_model(
+    "SortedByModel",
+    __base__=Unsorted,
+    __validators__={"sort": pydantic.model_validator(mode="after")(sort_in_place)},
+)
+
+
+def with_lines(kind):
+    """Return a function that builds the model without its validators, as if the lines had been appended."""
+    return lambda lines: kind.model_construct(lines=lines)
+
+
+REARRANGED = {  # a hint, and a function that builds its value from lines
+    "set": (frozenset[Line], frozenset),
+    "validator": (Annotated[list[Line], pydantic.AfterValidator(by_name)], list),
+    "serializer": (Annotated[list[Line], pydantic.PlainSerializer(by_name)], list),
+    "rewriting serializer": (Annotated[list[Line], pydantic.PlainSerializer(rewritten)], list),
+    "model validator": (SortedByModel, with_lines(SortedByModel)),
+    "parent's validator": (Annotated[Unsorted, pydantic.AfterValidator(sort_in_place)], with_lines(Unsorted)),
+    "dict": (
+        Annotated[dict[int, Line], pydantic.PlainSerializer(lambda lines: dict(sorted(lines.items())))],
+        lambda lines: {-number: line for number, line in enumerate(lines)},
+    ),
+}
+
+
+def lines_in(value):
+    if isinstance(value, Line):
+        return {value.name: value.model_dump(exclude_unset=True)}
+    items = vars(value) if isinstance(value, pydantic.BaseModel) else value
+    return {
+        name: line
+        for item in (items.values() if isinstance(items, dict) else items)
+        for name, line in lines_in(item).items()
+    }
+
+
+@pytest.mark.parametrize("how", REARRANGED)
+@settings(max_examples=scaled(80), deadline=None)
+@given(lines=LINES, is_field=st.booleans())
+def test_unset_fields_stay_with_their_model_when_items_move(how, lines, is_field):
+    hint, build = REARRANGED[how]
+    sent = build(lines)
+    if is_field:
+        hint = pydantic.create_model("Holder", held=(hint, None))
+        sent = hint.model_construct(held=sent)
+    expected = lines_in([line for line in lines if line.name != "c" or how != "rewriting serializer"])
+    codec = pydantic_codec(hint, "JSON", "argument")
+
+    assert lines_in(codec.decode(codec.encode(sent))) == expected
+
+
 def test_receiver_with_other_defaults_gets_the_senders_values():
     class Sent(pydantic.BaseModel):
         first: Item

@@ -25,16 +25,15 @@ from palm.payloads.pydantic.defaults import Defaults
 from palm.payloads.pydantic.fields import (
     Position,
     add_marks,
-    in_order,
     is_set,
     is_validated_again,
     positions,
     restore_unset,
     restore_validated,
     root_field,
-    without_order,
 )
 from palm.payloads.pydantic.key_marks import KeyMarks
+from palm.payloads.pydantic.reordering import in_order, without_order
 from palm.payloads.pydantic.traits import Traits, traits_of
 from palm.payloads.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints, time_class
 
@@ -135,7 +134,7 @@ class _Codec:
         traits = self._traits
         if self._needs_comparison or traits.secrets or traits.has_aliases or "bytes" in traits.kinds:
             return None
-        return KeyMarks(self._hint, marks_validated=self._marks_validated)
+        return KeyMarks(self._root_field, marks_validated=self._marks_validated)
 
     def encode(self, value: Any) -> bytes:
         if type(value) is not self._finished_class:
@@ -154,9 +153,14 @@ class _Codec:
             other = self._marked(value, self._to_json(value, round_trip=True))
             if self._read(other) is not None:
                 return other
-        if not self._needs_marks and ("default" not in traits.kinds or self._to_json(value, exclude_unset=True) == raw):
+        if not self._needs_marks and ("default" not in traits.kinds or not self._has_unset_fields(value, raw)):
             return raw
         return self._key_marks and self._key_marks.add(value, raw) or self._marked(value, raw)
+
+    def _has_unset_fields(self, value: Any, raw: bytes) -> bool:
+        if type(value) is self._finished_class and len(value.__pydantic_fields_set__) < len(value.__dict__):
+            return True  # without writing the JSON a second time
+        return self._to_json(value, exclude_unset=True) != raw
 
     def encode_state(self, value: Any) -> bytes:
         """Encode a value that will be read back with this hint, again and again. Raises BadPayload if it cannot be
@@ -309,7 +313,7 @@ class _Codec:
             self._check_time_keys(value, rest)
         is_restored = rest.find(marks.UNSET) < 0 or self._key_marks and self._key_marks.restore_unset(value, payload)
         if not is_restored:
-            restore_unset(value, rest, self._root_field)
+            restore_unset(value, payload, self._root_field)
         if traits.has_validators and rest.find(marks.VALIDATED) >= 0:
             self._undo_second_validation(value, payload)
         return value

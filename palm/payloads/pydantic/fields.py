@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from base64 import b64encode, urlsafe_b64decode, urlsafe_b64encode
-from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any, get_args
 
 import msgspec
 
 from palm.payloads import marks
+from palm.payloads.pydantic.reordering import match_items
 from palm.payloads.values import exact_time, nested_hints
 
 _SCALARS = (str, int, float, Decimal)
@@ -35,6 +37,7 @@ class Field(msgspec.Struct, frozen=True):
         has_union: Whether its hint has a union of several types besides None.
         hint: Its type hint.
         keys: The keys under which it may be in parsed JSON.
+        has_validator: Whether the field or its model has a validator.
     """
 
     name: str
@@ -46,11 +49,19 @@ class Field(msgspec.Struct, frozen=True):
     has_union: bool = False
     hint: Any = Any
     keys: tuple[str, ...] = ()
+    has_validator: bool = False
+
+
+Reorders = Callable[[Field], bool]
+"""Tells whether a field has user code that could put the items of a value and of its JSON in different orders."""
+WHEN_WRITING: Reorders = attrgetter("has_serializer")
+WHEN_READING: Reorders = attrgetter("has_validator")
 
 
 class Position(msgspec.Struct, gc=False):
     """A part of a value, whose JSON is `container[key]`. The part is in the field `field` of the object `owner`, or is
-    that field's value if `is_field` is true. `may_have_moved` says that it is in a list that a validator may reorder.
+    that field's value if `is_field` is true. `may_have_moved` says that it is in a set, or in a list that its field's
+    validator may reorder. `is_exposed` says that it is at any depth below a field that `Reorders`.
     """
 
     value: Any
@@ -61,6 +72,7 @@ class Position(msgspec.Struct, gc=False):
     owner: Any = None
     is_field: bool = False
     may_have_moved: bool = False
+    is_exposed: bool = False
 
 
 def root_field(hint: Any, validators: Iterable[Any] = (), *, has_serializer: bool = False) -> Field:
@@ -76,7 +88,8 @@ def root_field(hint: Any, validators: Iterable[Any] = (), *, has_serializer: boo
     has_serializer = has_serializer or any(type(part).__name__.endswith("Serializer") for part in parts)
     is_untyped = any(part is kind for part in parts for kind in (Any, object, dict, list, tuple, set))
     has_union = any("Union" in type(part).__name__ and len({*get_args(part)} - {type(None)}) > 1 for part in parts)
-    return Field("", "", [], mark, has_serializer, bool(mark or has_serializer or is_untyped), has_union, hint)
+    is_custom = bool(mark or has_serializer or is_untyped)
+    return Field("", "", [], mark, has_serializer, is_custom, has_union, hint, has_validator=bool(mark))
 
 
 @lru_cache(maxsize=256)
@@ -96,6 +109,7 @@ def fields_of(kind: Any) -> list[Field]:
         serializers = decorators.model_serializers or _for_field(name, decorators.field_serializers.values())
         serializers = serializers or config.get("json_encoders")
         field = root_field(info.rebuild_annotation(), validators, has_serializer=bool(serializers))
+        field = msgspec.structs.replace(field, has_validator=True) if decorators.model_validators else field
         alias = config.get("validate_by_alias", True) and info.validation_alias or name
         read_as = [item for item in getattr(alias, "choices", [alias]) if isinstance(item, str)]
         read_as = read_as or ([name] if config.get("populate_by_name") or config.get("validate_by_name") else [])
@@ -114,41 +128,57 @@ def _for_field(name: str, decorators: Iterable[Any]) -> list[Any]:
     return [item for item in decorators if {name, "*"} & set(item.info.fields)]
 
 
-def positions(value: Any, root: list[Any], field: Field, skipped: frozenset[type] = frozenset()) -> list[Position]:
+def positions(value: Any, root: list[Any], field: Field, reorders: Reorders | None = None) -> list[Position]:
     """Return the value and all of its parts that can be found in its parsed JSON, `root[0]`. Each part comes after the
-    one that contains it. Parts with a type in `skipped` are left out.
+    one that contains it.
+
+    `reorders` is given to write or apply marks. Parts that can have no mark are then left out, and items that may have
+    been reordered are matched with their JSON by content.
     """
-    found = [Position(value, root, 0, "$", field)]
+    found, skipped = [Position(value, root, 0, "$", field)], PLAIN if reorders else ()
     for at in found:  # the list grows
         value, data, path, field, has_moved = at.value, at.container[at.key], at.path, at.field, at.may_have_moved
         kind = value.__class__
         if kind in PLAIN:
             continue
+        is_exposed = reorders is not None and (at.is_exposed or reorders(field) or isinstance(value, set | frozenset))
         if getattr(kind, "__pydantic_root_model__", False):
-            found.append(Position(value.root, at.container, at.key, path, fields_of(kind)[0], None, False, has_moved))
+            field = fields_of(kind)[0]
+            found.append(Position(value.root, at.container, at.key, path, field, None, False, has_moved, is_exposed))
         elif type(data) is list and isinstance(value, _COLLECTIONS):
-            if len(value) == len(data) and not marks.has_only_numbers(data):
+            if not marks.has_only_numbers(data):
                 has_moved = has_moved or bool(field.validated_mark) or isinstance(value, set | frozenset)
-                for index, item in enumerate(value):
+                for item, index in _pair_items(value, data, by_content=is_exposed):
                     if type(item) not in skipped:
-                        found.append(Position(item, data, index, f"{path}[{index}]", field, at.owner, False, has_moved))
+                        place = f"{path}[{index}]"
+                        found.append(Position(item, data, index, place, field, at.owner, False, has_moved, is_exposed))
         elif type(data) is dict and isinstance(value, dict):
             has_moved = has_moved or bool(field.validated_mark)
             # A TypedDict reorders its keys and drops unknown ones. Keys that JSON has converted keep their order.
-            names = value if all(type(name) is str and name in data for name in value) else data
-            for item, name in zip(value.values(), names, strict=True) if len(value) == len(names) else ():
+            has_keys = all(type(name) is str and name in data for name in value)
+            names, by_content = list(value if has_keys else data), is_exposed and not has_keys
+            for item, index in _pair_items(value.values(), [data[name] for name in names], by_content=by_content):
                 if type(item) not in skipped:
-                    found.append(Position(item, data, name, f"{path}.{name}", field, at.owner, False, has_moved))
+                    name, place = names[index], f"{path}.{names[index]}"
+                    found.append(Position(item, data, name, place, field, at.owner, False, has_moved, is_exposed))
         elif type(data) is dict:
             for field in fields_of(kind):
                 item = getattr(value, field.name, None)
                 if type(item) not in skipped and (name := _key_of(field, data)) is not None:
-                    found.append(Position(item, data, name, f"{path}.{field.name}", field, value, True, has_moved))
+                    place = f"{path}.{field.name}"
+                    found.append(Position(item, data, name, place, field, value, True, has_moved, is_exposed))
             for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
                 if name in data:
-                    field = Field(name, name, [], is_custom=True)
-                    found.append(Position(item, data, name, f"{path}.{name}", field, value, False, has_moved))
+                    field, place = Field(name, name, [], is_custom=True), f"{path}.{name}"
+                    found.append(Position(item, data, name, place, field, value, False, has_moved, is_exposed))
     return found
+
+
+def _pair_items(items: Collection[Any], parts: list[Any], *, by_content: bool) -> Iterable[tuple[Any, int]]:
+    """Pair the items of a collection with the indices of their JSON."""
+    if by_content and max(len(items), len(parts)) > 1 and not PLAIN.issuperset(map(type, items)):
+        return match_items(list(items), parts)
+    return zip(items, range(len(parts)), strict=True) if len(items) == len(parts) else ()
 
 
 def _key_of(field: Field, data: dict[str, Any]) -> str | None:
@@ -176,7 +206,7 @@ def add_marks(value: Any, raw: bytes, field: Field, validated: tuple[type, ...])
     validated only if their values have one of the types in `validated`.
     """
     root = [marks.parse_suffixed(raw)]
-    for at in reversed(positions(value, root, field, PLAIN)):  # parts first, because their keys may be renamed
+    for at in reversed(positions(value, root, field, WHEN_WRITING)):  # parts first, because their keys may be renamed
         value, data = at.value, at.container[at.key]
         if type(data) is dict:
             if not getattr(value, "__pydantic_root_model__", False):
@@ -220,9 +250,9 @@ def _readable_keys(owner: Any, field: Field, data: dict[str, Any]) -> tuple[str,
 
 def restore_unset(value: Any, payload: bytes, field: Field) -> None:
     """Make the fields of a decoded value unset that were unset when it was sent."""
-    for at in positions(value, [marks.parse_unset(payload)], field, PLAIN):
+    for at in positions(value, [marks.parse_unset(payload)], field, WHEN_READING):
         given, data = getattr(at.value, "__pydantic_fields_set__", None), at.container[at.key]
-        if given and type(data) is dict and not at.may_have_moved:
+        if given and type(data) is dict:
             for field in fields_of(at.value.__class__):
                 if field.name in given and (_key_of(field, data) or "").endswith(marks.UNSET_SUFFIX):
                     given.discard(field.name)
@@ -241,26 +271,6 @@ def restore_validated(position: Position) -> None:
             sent = msgspec.convert(_unmarked(data), hint, str_keys=True)  # msgspec ignores pydantic's validators
         if type(sent) is kind:
             vars(position.owner)[position.field.name] = sent
-
-
-def without_order(data: Any) -> str:
-    """Return a text that is equal for two parsed JSON values if they differ at most in the order of their lists."""
-    if type(data) is dict:
-        return f"{{{','.join(sorted(f'{key!r}:{without_order(item)}' for key, item in data.items()))}}}"
-    return f"[{','.join(sorted(map(without_order, data)))}]" if type(data) is list else repr(data)
-
-
-def in_order(value: Any, data: Any, wanted: Any) -> Any:
-    """Return a value whose JSON is `data`, with its lists in the order that they have in the JSON `wanted`."""
-    if type(value) is dict and type(data) is dict and len(value) == len(data):
-        pairs = zip(value.items(), data, strict=True)
-        return {key: in_order(item, data[name], wanted[name]) for (key, item), name in pairs}
-    if type(value) not in (list, tuple) or type(data) is not list or len(value) != len(data):
-        return value
-    unused = defaultdict(list)
-    for item, part in zip(value, data, strict=True):
-        unused[without_order(part)].append((item, part))
-    return type(value)(in_order(*unused[without_order(part)].pop(), part) for part in wanted)
 
 
 def _unmarked(data: Any) -> Any:

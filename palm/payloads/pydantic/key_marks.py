@@ -15,7 +15,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 import msgspec
 
 from palm.payloads import marks
-from palm.payloads.pydantic.fields import PLAIN, Field, fields_of
+from palm.payloads.pydantic.fields import PLAIN, WHEN_READING, WHEN_WRITING, Field, Reorders, fields_of
 from palm.payloads.values import exact_time, nested_hints
 
 _UNSET = marks.UNSET + b":"
@@ -46,8 +46,9 @@ class _NeedsParsing(Exception):
 class KeyMarks:
     """The keys of a type that has no secrets, ambiguous unions, bytes or one-way aliases."""
 
-    def __init__(self, hint: Any, *, marks_validated: bool) -> None:
-        models = _models_in(hint)
+    def __init__(self, root: Field, *, marks_validated: bool) -> None:
+        self._root = root
+        models = _models_in(root.hint)
         markable = {
             field.written_as
             for model in models
@@ -60,7 +61,7 @@ class KeyMarks:
 
     def add(self, value: Any, raw: bytes) -> bytes | None:
         """Return the value's JSON with its marks, or None if that needs the general functions."""
-        if (paired := self._pair(value, raw)) is None:
+        if (paired := self._pair(value, raw, WHEN_WRITING)) is None:
             return None
         pieces, found = paired
         pieces[2::3] = [if_set if name in given else _UNSET for run, given in found for name, if_set in run.fields]
@@ -68,7 +69,7 @@ class KeyMarks:
 
     def restore_unset(self, value: Any, payload: bytes) -> bool:
         """Make the marked fields of a decoded value unset, or return False if that needs the general functions."""
-        if (paired := self._pair(value, payload)) is None:
+        if (paired := self._pair(value, payload, WHEN_READING)) is None:
             return False
         pieces, found = paired
         endings = iter(pieces[2::3])
@@ -78,31 +79,31 @@ class KeyMarks:
                     given.discard(name)
         return True
 
-    def _pair(self, value: Any, text: bytes) -> tuple[list[bytes], _Found] | None:
+    def _pair(self, value: Any, text: bytes, reorders: Reorders) -> tuple[list[bytes], _Found] | None:
         """Split the text into a repeating sequence of other text, a key, and the key's mark with the colon."""
         found: _Found = []
         try:
-            self._walk(value, found)
+            self._walk(value, found, reorders, reorders(self._root))
         except (_NeedsParsing, ValueError):  # the general functions know the path for the error's message
             return None
         pieces = self._key.split(text)
         return (pieces, found) if pieces[1::3] == [key for run, _ in found for key in run.keys] else None
 
-    def _walk(self, value: Any, found: _Found) -> None:
+    def _walk(self, value: Any, found: _Found, reorders: Reorders, may_reorder: bool) -> None:
         if (runs := self._runs.get(type(value))) is not None:
             for run in runs:
                 found.append((run, value.__pydantic_fields_set__))
                 if (field := run.last) is not None and type(item := getattr(value, field.name, None)) not in PLAIN:
                     count = len(found)
-                    self._walk(item, found)
-                    if len(found) > count and (field.validated_mark or field.has_serializer):  # they may reorder it
+                    self._walk(item, found, reorders, may_reorder or reorders(field))
+                    if len(found) > count and field.has_serializer:  # it may reorder the keys too
                         raise _NeedsParsing
         elif isinstance(value, (list, tuple, dict, deque, set, frozenset)):
             count = len(found)
             for item in value.values() if isinstance(value, dict) else value:
                 if type(item) not in PLAIN:
-                    self._walk(item, found)
-            if len(found) > count and isinstance(value, (set, frozenset)):
+                    self._walk(item, found, reorders, may_reorder)
+            if len(found) > count and (may_reorder or isinstance(value, (set, frozenset))):
                 raise _NeedsParsing
         elif isinstance(value, bytes) or exact_time(value) is not None or fields_of(value.__class__):
             raise _NeedsParsing
