@@ -40,6 +40,8 @@ class ChildConfig(NamedTuple):
     """Limit on the total size of all results of one message."""
     reports_starts: bool
     """Whether the child process must notify its parent (`Parent.on_started`) before it starts each message."""
+    reduces: bool = False
+    """Whether the server's functions combine values of several messages."""
 
 
 class Parent(Protocol):

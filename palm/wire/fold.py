@@ -35,6 +35,8 @@ def encode_table(table: Table) -> bytes:
 
 def encode_partial(partial: PartialResult) -> bytes:
     """Encode a partial result as a table, without creating its entries."""
+    if partial.failed:
+        return encode_table(list(_entries_of(partial)))
     keys: Iterable[Any] = partial.values
     identities: Sequence[str] = [""] * len(partial.values)
     if set(map(type, keys)) - {bytes}:
@@ -43,6 +45,12 @@ def encode_partial(partial: PartialResult) -> bytes:
         key=keys, value=partial.values.values(), first=partial.firsts, identities=_encode_identities(identities)
     )
     return fold.SerializeToString()
+
+
+def _entries_of(partial: PartialResult) -> Iterator[FoldEntry]:
+    for (key, value), first in zip(partial.values.items(), partial.firsts, strict=True):
+        encoding, identity = encoding_and_identity(key)
+        yield FoldEntry(encoding, partial.failed.get(key, value), first, key in partial.failed, identity)
 
 
 def _encode_identities(identities: Sequence[Any]) -> list[KeyIdentities]:

@@ -255,9 +255,7 @@ def reduction_can_emit_every_n_messages(client: Client) -> None:
 
 
 def message_that_cannot_be_reduced_fails_alone(client: Client) -> None:
-    """A message without a key fails. If the function raises, the later message fails, or the key's result if both
-    operands were partial results.
-    """
+    """A message without a key fails. If the function raises, the key's result fails."""
     job = client.job([b"a", b"?", b"b"], ["folded.join"], errors="yield")
     first, second = sorted(client.submit(), key=lambda result: isinstance(result, bytes))
     assert isinstance(first, HandlerFailed) and (first.sequence, first.function) == (1, "key")
@@ -267,8 +265,8 @@ def message_that_cannot_be_reduced_fails_alone(client: Client) -> None:
         job = client.job([b"a", bad, b"k=a", b"k=b"], ["folded.picky"], errors="yield")
         results = list(client.submit())
         [error] = [error for error in results if isinstance(error, HandlerFailed)]
-        assert error.kind == kind and (error.sequence == 1) != ("key b''" in str(error)), error
-        assert [result for result in results if result is not error and result != b"a"] == [b"k=ak=b"]
+        assert error.kind == kind and error.sequence is None and "key b''" in str(error), error
+        assert [result for result in results if result is not error] == [b"k=ak=b"]
         assert tuple(job.ledger) == (4, 3, 1, 0, 0, 0)
 
 

@@ -89,13 +89,13 @@ def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: py
         assert spans(made) == [(0, 4), (4, 4), (8, 1)]
 
 
-def test_message_that_fails_to_fold_contributes_nothing() -> None:
+def test_message_whose_own_parts_do_not_combine_contributes_nothing() -> None:
     """The failure names the key, and earlier results are unchanged."""
     made = folding()
     made.add(0, [b"a0"])
     with pytest.raises(UserCodeError) as caught:
-        made.add(1, [b"a1", b"b1", b"a!"])
-    assert caught.value.key == b"a" and isinstance(caught.value.__cause__, ValueError)
+        made.add(1, [b"a1", b"a!", b"b1", b"b!"])
+    assert caught.value.key == b"b" and isinstance(caught.value.error, ValueError)
     made.add(2, [b"b2"])
     assert spans(made) == [(0, 1), (2, 1)]
     assert table_of(made.partials[0]) == [FoldEntry(b"a", b"a0", 0)] and table_of(made.partials[1]) == [
@@ -113,31 +113,36 @@ def test_value_is_validated_before_it_is_first_folded() -> None:
     assert spans(made) == [(0, 2)]
 
 
-@given(st.lists(st.sampled_from([1, 1, 1, "7", None]), min_size=1, max_size=12))
-@example(["7", 1, 1, 1])
-@example(["7", "7", 1, 1, 1])
-@example(["7", 1, "7", 1, 1])
-@example([1, "7", 1, None, 1])
-def test_message_fails_only_if_the_others_combine_without_it(amounts: list[object]) -> None:
-    """No call has a message on both sides, and a message between two good ones is always found."""
+def add_message(made: Folding, sequence: int, parts: list[bytes]) -> None:
+    for key, error in (made.add(sequence, parts) or {}).items():
+        made.partials[-1].failed[key] = failed(error, key)
+
+
+@given(st.lists(st.tuples(st.sampled_from([1, 1, 1, "7", None]), st.booleans()), min_size=1, max_size=12))
+@example([("7", False), (1, False), ("7", False)])
+@example([(1, False), ("7", False), (1, False)])
+def test_key_fails_exactly_if_a_local_reduce_would_raise(messages: list[tuple[object, bool]]) -> None:
+    """Wherever the batches begin, no message fails, no call is repeated, and each call combines adjacent values."""
 
     def add(one: bytes, other: bytes) -> bytes:
         calls.append((one, other))
-        sum_of = [amounts[sequence] for sequence in one + other]
-        return one + other if reduce(operator.add, sum_of) else b""
+        reduce(operator.add, [messages[sequence][0] for sequence in one + other])
+        return one + other
 
     calls: list[tuple[bytes, bytes]] = []
-    made = Folding(user_code(add), every=0, limit_bytes=1 << 20)
-    for sequence in range(len(amounts)):
-        made.add(sequence, [bytes([sequence])])
-    failed = made.settle()
-    kept = [amount for sequence, amount in enumerate(amounts) if sequence not in failed]
-    assert all(max(one) < min(other) for one, other in calls)
-    assert not failed or len(set(kept)) == 1 and kept[0] not in [amounts[sequence] for sequence in failed]
-    assert sum(partial.count for partial in made.partials) == len(kept)
-    bad = [sequence for sequence, amount in enumerate(amounts) if amount != 1]
-    if all(0 < sequence < len(amounts) - 1 and sequence + 1 not in bad for sequence in bad):
-        assert list(failed) == bad
+    batches: list[Folding] = []
+    for sequence, (_, is_first) in enumerate(messages):
+        if is_first or not batches:
+            batches.append(Folding(user_code(add), every=0, limit_bytes=1 << 20))
+        add_message(batches[-1], sequence, [bytes([sequence])])
+    [entry] = fold_tables([entry for batch in batches for entry in table_of(*batch.partials)], add, failed)
+    assert len(set(calls)) == len(calls) and all(one[-1] + 1 == other[0] for one, other in calls)
+    try:
+        reduce(operator.add, [amount for amount, _ in messages])
+    except TypeError:
+        assert entry.failed
+    else:
+        assert entry == FoldEntry(b"", bytes(range(len(messages))), 0)
 
 
 @settings(max_examples=scaled(100))
@@ -168,7 +173,7 @@ def test_any_split_into_partial_results_equals_the_serial_fold(
     assert set(decode_tables(tables[0])) == expected
 
 
-def failed(user_error: UserCodeError, key: bytes) -> bytes:
+def failed(user_error: object, key: bytes) -> bytes:
     return b"cannot fold " + key
 
 
@@ -211,6 +216,10 @@ def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
     )
 
 
+def tree_fold(messages: list[tuple[int, dict[bytes, bytes]]], limit_bytes: int, every: int = 0) -> TreeFold:
+    return TreeFold(messages, every=every, limit_bytes=limit_bytes, failed=lambda _, key, error: failed(error, key))
+
+
 def called(rows: list[tuple[bytes, ...]]) -> list[object]:
     """Return the outcomes of calling `joined` on each row."""
     results: list[object] = []
@@ -233,13 +242,10 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     numbered = {sequence: one for sequence, one in enumerate(messages) if one is not None}
     serial = folding(every)
     for sequence, payload in numbered.items():
-        serial.add(sequence, [payload])
-    rounds = TreeFold(
-        [(sequence, {one[:1]: one}) for sequence, one in numbered.items()], every=every, limit_bytes=1 << 20
-    )
+        add_message(serial, sequence, [payload])
+    rounds = tree_fold([(sequence, {one[:1]: one}) for sequence, one in numbered.items()], 1 << 20, every)
     while rows := rounds.rows():
         rounds.record_results(called(rows))
-    assert rounds.suspects.errors.keys() == serial._suspects.errors.keys()
     assert [(run.span_from(0), run.count, table_of(run)) for run in rounds.partials] == [
         (run.span_from(0), run.count, table_of(run)) for run in serial.partials
     ]
@@ -247,7 +253,7 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
 
 def test_rounds_respect_the_size_limit_of_a_table() -> None:
     """This holds even if no two messages share a key."""
-    rounds = TreeFold([(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(6)], every=0, limit_bytes=250)
+    rounds = tree_fold([(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(6)], 250)
     assert rounds.rows() == []
     assert [run.count for run in rounds.partials] == [2, 2, 2]
 
@@ -258,7 +264,7 @@ def test_rounds_merge_up_to_the_limit(limit: str, monkeypatch: pytest.MonkeyPatc
     if limit != "bytes":
         monkeypatch.setattr(f"palm.core.reduction.fold_rounds.{limit}", 3)
     messages = [(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(7)]
-    rounds = TreeFold(messages, every=0, limit_bytes=351 if limit == "bytes" else 1 << 20)
+    rounds = tree_fold(messages, 351 if limit == "bytes" else 1 << 20)
     assert rounds.rows() == []
     assert [run.count for run in rounds.partials] == [3, 3, 1]
 

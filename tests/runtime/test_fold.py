@@ -184,19 +184,18 @@ def test_without_a_key_all_messages_are_folded_together(kind: Callable[[], Reduc
 
 
 @both
-def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServer]) -> None:
+def test_error_of_key_fails_the_message_and_error_of_the_function_fails_the_key(
+    kind: Callable[[], ReduceServer],
+) -> None:
     """The error names the responsible function, and the next message starts a new table."""
     scene = Scene(kind)
-    outcomes = scene.outcomes({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd", 7: b"a7"})
+    outcomes = scene.outcomes({0: b"a0", 1: b"a odd", 2: b"7", 3: b"no key", 4: b"a4", 5: b"a!", 6: b"b6", 7: b"a7"})
     assert "'key' of server 'one' returned int, but bytes " in str(outcomes.pop(2))
-    assert "'both' of server 'one' returned int, but bytes " in str(outcomes.pop(6))
+    assert "key b'a': function 'both' of server 'one' returned int, but bytes " in str(outcomes.pop(0))
     assert outcomes == {
-        0: {b"a": (b"a0", 0)},
-        1: "key: no key",
-        3: {b"a": (b"a3", 3)},
-        4: "both: not that",
-        5: {b"a": (b"a5", 5)},
-        7: {b"a": (b"a7", 7)},
+        3: "key: no key",
+        4: {b"a": "key b'a': not that", b"b": (b"b6", 6)},
+        **dict.fromkeys([1, 5, 6, 7], Status.ABSORBED),
     }
     assert scene.begun == [(sequence, 1) for sequence in range(8)]
     stats = scene.invoker.stats()["both"]
@@ -215,7 +214,7 @@ def test_key_error_names_the_message(kind: Callable[[], ReduceServer], caplog: p
 @both
 def test_all_parts_of_a_message_are_folded_or_none(kind: Callable[[], ReduceServer]) -> None:
     scene = Scene(kind)
-    parts = {0: encode_parts([b"a1", b"b1", b"a2"]), 1: encode_parts([b"b2", b"a3", b"a!"]), 2: b"\xff"}
+    parts = {0: encode_parts([b"a1", b"b1", b"a2"]), 1: encode_parts([b"b2", b"c3", b"c!"]), 2: b"\xff"}
     assert scene.outcomes(parts, form=PayloadForm.PARTS, attempts=[1, 1, 5]) == {
         0: {b"a": (b"a1a2", 0), b"b": (b"b1", 0)},
         1: "both: not that",
@@ -282,19 +281,19 @@ def test_messages_that_expire_while_waiting_for_a_child_are_not_folded() -> None
 
 def test_function_in_a_child_must_return_exactly_one_result() -> None:
     scene = Scene(JoinsInChild)
-    outcomes = scene.outcomes({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys", 5: b"a"})
-    assert [str(outcomes[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
+    outcomes = scene.outcomes({0: b"a", 1: b"a none", 3: b"a", 4: b"a two", 5: b"two keys"})
+    assert [str(outcomes[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (0, 3, 5)] == [
         "nothing, but exactly one result is needed",
         "2 results, but exactly one result is needed",
         "2 results, but exactly one result is needed",
     ]
 
 
-def test_message_that_kills_its_child_fails_alone() -> None:
-    """It fails after three crashes. When tables are merged, only its key fails."""
+def test_call_that_kills_its_child_fails_its_key() -> None:
+    """It fails after three crashes, for messages as for tables."""
     scene, expected = Scene(JoinsInChild), "3 child processes died while they had this message"
     outcomes = scene.outcomes({0: b"a", 1: b"a die", 2: b"a"})
-    assert outcomes == {0: {b"a": (b"a", 0)}, 1: Status.DEAD_LETTERED, 2: {b"a": (b"a", 2)}}
+    assert f"key b'a': {expected}" in str(outcomes.pop(0)) and outcomes == {1: Status.ABSORBED, 2: Status.ABSORBED}
     tables = encode_table([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)])
     [table] = scene.outcomes({0: tables}, form=PayloadForm.TABLES).values()
     assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {expected}")
@@ -318,19 +317,3 @@ def test_batches_that_wait_together_share_a_table() -> None:
     ]
     assert tables[:2] == [(range(3), b"a0a1a2"), (range(4, 6), b"a4a5")]
     assert [value for _, value in tables[2:]] == [b"a7", b"a8", b"a9"]
-
-
-@both
-def test_no_message_fails_if_the_earlier_value_may_be_the_bad_one(
-    kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The function here rejects a bad value on either side. The key fails when these tables are merged."""
-    join = Joins.both
-    monkeypatch.setattr(Joins, "both", lambda self, one, other: join(self, b"", one + other))
-    assert Scene(kind).outcomes({0: b"b0", 1: b"a!", 2: b"a2", 3: b"a3", 4: b"a!"}) == {
-        0: {b"b": (b"b0", 0), b"a": (b"a!", 1)},
-        1: Status.ABSORBED,
-        2: {b"a": (b"a2", 2)},
-        3: {b"a": (b"a3", 3)},
-        4: {b"a": (b"a!", 4)},
-    }

@@ -25,6 +25,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from palm.testing.harness import Item
+from palm.wire.fold import decode_tables
 
 S = NANOSECONDS
 JOB = JobId(Peer("client-000000000"), 7, 1)
@@ -699,13 +700,7 @@ def test_reducer_runs_like_other_functions(result: Any, expected: str) -> None:
     scene.invoke(b"a", b"b", b"c", b"b", b"d", expires=scene.host.now() + round(3.5 * S))
     scene.run(5)
     ends = {item.sequence: item for item in scene.outcomes()}
-    # At the end of the batch, the function gets the values on both sides of the failure.
-    assert at == [1, 2, 4] and scene.started == [(0, 1), (1, 1), (2, 1), (3, 1)]
-    assert [ends[place].status for place in range(5)] == [
-        Status.FOLDED,
-        Status.ABSORBED,
-        Status.FAILED,
-        Status.FOLDED,
-        Status.EXPIRED,
-    ]
-    assert isinstance(failure := ends[2].payload, Failure) and expected in failure.text
+    assert at == [1, 2, 3] and scene.started == [(0, 1), (1, 1), (2, 1), (3, 1)]
+    assert [ends[place].status for place in range(5)] == [Status.FOLDED, *[Status.ABSORBED] * 3, Status.EXPIRED]
+    [entry] = decode_tables(ends[0].payload)
+    assert entry.failed and expected.encode() in entry.value

@@ -156,7 +156,7 @@ def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
         assert tuple(job.ledger) == (12, 0, 0, 0, 12, 0)
 
 
-def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
+def test_reduction_in_child_processes_loses_only_the_key_of_a_poison_message() -> None:
     """An instance also dies during the job. The three messages of key "d" reach one worker, and meet in one fold."""
     with simulate(JoinInChild, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
@@ -165,9 +165,9 @@ def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
         [error] = [result for result in results if isinstance(result, Exception)]
-        assert sorted(result for result in results if isinstance(result, bytes)) == [b"".join(messages), b"d1d2"]
-        assert isinstance(error, DeadLettered) and error.sequence == 601
-        assert tuple(job.ledger) == (603, 602, 0, 0, 1, 0)
+        assert [result for result in results if result is not error] == [b"".join(messages)]
+        assert error.sequence is None and "key b'd': 3 child processes died" in str(error)
+        assert tuple(job.ledger) == (603, 602, 1, 0, 0, 0)
 
 
 @pytest.mark.parametrize("drain_after_s", [0.002, 0.008, 0.05])
@@ -191,20 +191,13 @@ class Amounts(ReduceServer):
         return {"amount": one["amount"] + other["amount"]}
 
 
-@pytest.mark.parametrize(
-    ("amounts", "named", "totals"),
-    [
-        ([1] * 200 + ["7", 1, None] + [1] * 99, [200, 202], [300]),
-        (["7", 1, 1], [None], []),
-        (["7", "7", 1, 1], [None], []),
-    ],
-)
-def test_error_names_a_bad_message_or_none(amounts: list, named: list, totals: list) -> None:
+@pytest.mark.parametrize("amounts", [[1] * 200 + [None] + [1] * 99, ["7", 1, 1], ["7", 1, "7"], [1, "7", 1, "7", 1]])
+def test_error_of_the_function_names_no_message(amounts: list, caplog: pytest.LogCaptureFixture) -> None:
     with simulate(Amounts, name="total", instances=1) as sim:
         records = [json.dumps({"amount": amount}).encode() for amount in amounts]
-        results = list(sim.client().map(records, "total.add", returns=dict, errors="yield"))
-        assert [result.sequence for result in results if isinstance(result, Exception)] == named
-        assert [result["amount"] for result in results if isinstance(result, dict)] == totals
+        [error] = sim.client().map(records, "total.add", returns=dict, errors="yield")
+        assert (error.kind, error.sequence) == ("TypeError", None)
+    assert "total.add raised TypeError" in caplog.text and "at message" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", [Join, JoinInChild])

@@ -8,11 +8,10 @@ function is associative, the result is the same as if the values were combined o
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Generic, TypeVar
 
-from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, Suspects
+from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
 from palm.core.reduction.keys import Key
 
 FAN_IN = 32
@@ -66,51 +65,35 @@ def _rows(values: Sequence[bytes]) -> list[Row]:
     return [tuple(values[i : i + FAN_IN]) for i in range(0, len(values), FAN_IN)]
 
 
-@dataclass(slots=True, eq=False)
-class _Node:
-    """A node of the reduction tree."""
-
-    partial: PartialResult
-    children: Sequence[_Node] = ()
-    """The child nodes whose values were combined to make this node. A leaf, which represents a single message, has no
-    children.
-    """
-    fan_in: int = FAN_IN
-    """The maximum number of consecutive tree nodes, starting with this node, that may be reduced together as one group.
-    The maximum group size is halved each time the reduce function fails on the group, to narrow down which message
-    causes the failure.
-    """
-    is_pinned: bool = False
-    """If true, this tree node may be combined with the preceding node, but not with any following node. This flag is
-    set after the reduce function fails on a group, so that each of the group's values is retried together with a value
-    that is known to be valid.
-    """
-
-
 class TreeFold:
     """Combines messages into as few partial results as possible, in rounds of concurrent calls to the reduce function.
 
     The limits on the size of a partial result are the same as in `palm.core.reduction.folding.Folding`.
     """
 
-    def __init__(self, messages: Sequence[tuple[int, Mapping[Key, bytes]]], *, every: int, limit_bytes: int) -> None:
+    def __init__(
+        self,
+        messages: Sequence[tuple[int, Mapping[Key, bytes]]],
+        *,
+        every: int,
+        limit_bytes: int,
+        failed: Callable[[int, Key, object], bytes],
+    ) -> None:
         """Start a reduction. `messages` holds each message's sequence number and its values by key, in sequence
-        order.
+        order. `failed` encodes the outcome of a failed call, given the first sequence number of its group and its key.
         """
         self._every = every
         self._limit_bytes = limit_bytes
-        self.suspects = Suspects[object](every)
+        self._failed = failed
         self._groups = [
-            [_Node(PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values)))]
+            [PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values))]
             for sequence, values in messages
         ]
-        """The current nodes of the reduction tree. The nodes in each inner list are combined into one node in this
-        round.
-        """
+        """The partial results so far. Those in each inner list are combined into one in this round."""
 
     @property
     def partials(self) -> list[PartialResult]:
-        return [node.partial for group in self._groups for node in group]
+        return [partial for group in self._groups for partial in group]
 
     def rows(self) -> list[Row]:
         """Return the groups of values to pass to the reduce function in the next round, or an empty list when the
@@ -120,7 +103,7 @@ class TreeFold:
             rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
             if rows:
                 return rows
-            self.record_results([])  # the grouped nodes have no key in common
+            self.record_results([])  # the grouped partial results have no key in common
         return []
 
     def record_results(self, results: Sequence[object]) -> None:
@@ -128,78 +111,55 @@ class TreeFold:
         `bytes` means that the reduce function failed for that group.
         """
         outcomes = iter(results)
-        nodes: list[_Node] = []
-        for group in self._groups:
-            if len(group) == 1:
-                nodes += group
-                continue
-            values: dict[Key, bytes] = {}
-            failures: list[tuple[Key, object]] = []
-            for key, row in _by_key(group).items():
-                result = next(outcomes) if len(row) > 1 else row[0]
-                if isinstance(result, bytes):
-                    values[key] = result
-                else:
-                    failures.append((key, result))
-            if not failures:
-                nodes.append(_Node(_parent(group, values), group, group[0].fan_in))
-                continue
-            first, *others = group
-            if len(others) == 1 and not others[0].children:
-                self.suspects.errors[others[0].partial.first] = failures[0]
-            elif len(others) == 1:
-                others = list(others[0].children)
-            first.fan_in = max(2, (len(others) + 1) // 2)
-            for node in others:
-                node.is_pinned = True
-            nodes += [first, *others]
-        self._groups = [[node] for node in nodes]
+        self._groups = [group if len(group) == 1 else [self._merge(group, outcomes)] for group in self._groups]
+
+    def _merge(self, group: Sequence[PartialResult], outcomes: Iterator[object]) -> PartialResult:
+        merged = PartialResult(group[0].first, sum(partial.count for partial in group))
+        firsts: dict[Key, int] = {}
+        for partial in reversed(group):
+            firsts.update(zip(partial.values, partial.firsts, strict=True))
+            merged.failed |= partial.failed
+        for key, row in _by_key(group).items():
+            result = next(outcomes) if len(row) > 1 else row[0]
+            if not isinstance(result, bytes):
+                result = merged.failed[key] = self._failed(merged.first, key, result)
+            merged.values[key] = result
+            merged.firsts.append(firsts[key])
+        merged.size_bytes = _size(merged.values)
+        return merged
 
     def _form_groups(self) -> bool:
-        """Group adjacent tree nodes for the next round of the reduction. Return False if no further nodes can be
-        combined.
-        """
-        groups: list[list[_Node]] = []
+        """Group adjacent partial results for the next round. Return False if no more of them can be combined."""
+        groups: list[list[PartialResult]] = []
         size = keys = 0
-        for [node] in self._groups:
-            size, keys = size + node.partial.size_bytes, keys + len(node.partial.values)
-            continues = (
-                bool(groups) and size <= self._limit_bytes and keys <= MAX_KEYS and self._is_adjacent(groups[-1], node)
-            )
-            if continues and not groups[-1][0].is_pinned and len(groups[-1]) < groups[-1][0].fan_in:
-                groups[-1].append(node)
+        for [partial] in self._groups:
+            size, keys = size + partial.size_bytes, keys + len(partial.values)
+            if groups and size <= self._limit_bytes and keys <= MAX_KEYS and self._can_extend(groups[-1], partial):
+                groups[-1].append(partial)
             else:
-                node.is_pinned = node.is_pinned and continues
-                groups.append([node])
-                size, keys = node.partial.size_bytes, len(node.partial.values)
+                groups.append([partial])
+                size, keys = partial.size_bytes, len(partial.values)
         self._groups, before = groups, len(self._groups)
         return len(groups) < before
 
-    def _is_adjacent(self, group: Sequence[_Node], node: _Node) -> bool:
-        last, partial = group[-1].partial, node.partial
+    def _can_extend(self, group: Sequence[PartialResult], partial: PartialResult) -> bool:
         return (
-            last.first + last.count == partial.first
-            and partial.first not in self.suspects.errors
-            and last.first not in self.suspects.errors
+            len(group) < FAN_IN
+            and group[-1].first + group[-1].count == partial.first
             and not (self._every and partial.first % self._every == 0)
-            and partial.first + partial.count - group[0].partial.first <= MAX_SPAN
+            and partial.first + partial.count - group[0].first <= MAX_SPAN
         )
 
 
-def _by_key(group: Sequence[_Node]) -> dict[Key, Row]:
+def _by_key(group: Sequence[PartialResult]) -> dict[Key, Row]:
+    """Return the values of each key. A key that has failed gets only its error, so that nothing is called for it."""
     rows: dict[Key, list[bytes]] = {}
-    for node in group:
-        for key, value in node.partial.values.items():
+    for partial in group:
+        for key, value in partial.values.items():
             rows.setdefault(key, []).append(value)
+    for partial in group:
+        rows.update((key, [error]) for key, error in partial.failed.items())
     return {key: tuple(row) for key, row in rows.items()}
-
-
-def _parent(group: Sequence[_Node], values: dict[Key, bytes]) -> PartialResult:
-    firsts: dict[Key, int] = {}
-    for node in reversed(group):
-        firsts.update(zip(node.partial.values, node.partial.firsts, strict=True))
-    count = sum(node.partial.count for node in group)
-    return PartialResult(group[0].partial.first, count, values, [firsts[key] for key in values], _size(values))
 
 
 def _size(values: Mapping[Key, bytes]) -> int:

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from functools import reduce
-from typing import Any, Callable, Collection, Generic, NamedTuple, Sequence, TypeVar
+from itertools import islice
+from typing import Any, Callable, NamedTuple, Sequence
 
 import msgspec
 
@@ -39,8 +39,6 @@ Pack = Callable[[Sequence[bytes]], bytes]
 """A function that packs several payloads, all derived from one input message, into a single payload."""
 
 Function = Callable[[bytes, bytes], bytes]
-
-Error = TypeVar("Error")
 
 
 class Span(int):
@@ -100,14 +98,15 @@ class TableCodec(NamedTuple):
 
 
 class UserCodeError(Exception):
-    """Wraps an exception, available as `__cause__`, that the user's reduce function or key function raised.
+    """Wraps an exception, available as `error`, that the user's reduce function or key function raised.
 
     The `key` attribute is the key being reduced, or None if the exception came from the key function.
     """
 
-    def __init__(self, key: Key | None) -> None:
+    def __init__(self, key: Key | None, error: BaseException) -> None:
         super().__init__(key)
         self.key = key
+        self.error = error
 
 
 @dataclass(slots=True)
@@ -120,6 +119,8 @@ class PartialResult:
     firsts: list[int] = field(default_factory=list)
     """For each key of `values`, the sequence number of its first message."""
     size_bytes: int = 0
+    failed: dict[Key, bytes] = field(default_factory=dict)
+    """The encoded error of each key for which the reduce function has raised. It is sent instead of the key's value."""
 
     def span_from(self, start: int) -> Span:
         """Return the span without the messages before `start`, which have already been reported as absorbed."""
@@ -127,6 +128,10 @@ class PartialResult:
         span = Span(self.first + earlier, self.count - earlier)
         span.earlier = earlier
         return span
+
+    def is_new(self, key: Key, key_count: int) -> bool:
+        """Return whether `key` was added after the first `key_count` keys."""
+        return key in islice(reversed(self.values), len(self.values) - key_count)
 
     def roll_back(self, replaced: dict[Key, bytes], key_count: int) -> None:
         """Restore the values in `replaced`, and remove the keys after the first `key_count`."""
@@ -155,52 +160,14 @@ class UserCode(NamedTuple):
         return value if type(value) is bytes and len(value) <= self.max_value_bytes else self.checked_value(value)
 
 
-class Suspects(Generic[Error]):
-    """The messages whose value the reduce function refused to add to the earlier values of its key.
-
-    Either side of such a call can be the bad one. So each suspect becomes a partial result of its own, and fails only
-    if its key has values on both sides of it that the function does combine. Otherwise the suspect stays, and the
-    result of the key fails when the partial results are merged.
-    """
-
-    def __init__(self, every: int) -> None:
-        self.errors: dict[int, tuple[Key, Error]] = {}
-        """The rejected key and the function's error, by sequence number."""
-        self._every = every
-
-    def other_values(self, partials: Sequence[PartialResult]) -> dict[tuple[int, Key], list[bytes]]:
-        """Return the values around the suspects, by group of `every` messages and by key. A key is left out if no value
-        follows its last suspect.
-        """
-        keys = {key for key, _ in self.errors.values()}
-        values: dict[tuple[int, Key], list[bytes | None]] = {}
-        for partial in partials:
-            rejected_key, _ = self.errors.get(partial.first, (None, None))
-            for key in filter(keys.__contains__, partial.values):
-                value = None if key == rejected_key else partial.values[key]
-                values.setdefault((self._group_of(partial.first), key), []).append(value)
-        return {
-            group: [value for value in row if value is not None]
-            for group, row in values.items()
-            if None in row and row[-1] is not None
-        }
-
-    def settle(self, partials: list[PartialResult], combined: Collection[tuple[int, Key]]) -> dict[int, Error]:
-        """Remove from `partials` the suspects whose `other_values` were combined, and return their errors."""
-        errors, self.errors = self.errors.items(), {}
-        failed = {sequence: error for sequence, (key, error) in errors if (self._group_of(sequence), key) in combined}
-        partials[:] = [partial for partial in partials if partial.first not in failed]
-        return failed
-
-    def _group_of(self, sequence: int) -> int:
-        return self._every and sequence // self._every
-
-
 class Folding:
     """Combines messages, added in order of sequence number, into as few partial results as possible.
 
     A new partial result is started after a gap in the sequence numbers, at each sequence number that is a multiple of
     `every`, and when the current partial result exceeds `limit_bytes`.
+
+    If the reduce function raises for values of different messages, the key fails and no message does. Further calls
+    could not tell which value is bad: to `+`, the list `["7", 1, "7"]` looks the same as `[1, "7", 1]`.
     """
 
     def __init__(self, code: UserCode, *, every: int, limit_bytes: int) -> None:
@@ -211,12 +178,12 @@ class Folding:
         self._code = code
         self._every = every
         self._limit_bytes = limit_bytes
-        self._suspects = Suspects[UserCodeError](every)
         self._next = self._stop = 0
         """The sequence number that would continue the last partial result, and the first that is too high for it."""
 
-    def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        """Add all payloads of a message. Call `settle` after the last message of a batch.
+    def add(self, sequence: int, payloads: Sequence[bytes]) -> dict[Key, UserCodeError] | None:
+        """Add all payloads of a message. If this makes keys fail, return their errors, which the caller must encode and
+        store in `failed` of the last partial result.
 
         Raises `UserCodeError`, and adds none of the payloads, if user code raises for this message alone.
         """
@@ -227,32 +194,9 @@ class Folding:
                 and partial.size_bytes + sum(map(len, payloads)) <= PAYLOAD_CEILING_BYTES
                 and len(partial.values) < MAX_KEYS
             ):
-                try:
-                    self._add_to(partial, sequence, payloads)
-                except UserCodeError as error:
-                    if error.key is None or error.key not in partial.values:
-                        raise
-                    self._start_partial(sequence, payloads)
-                    self._suspects.errors[sequence], self._stop = (error.key, error), 0
-                return
+                return self._add_to(partial, sequence, payloads)
         self._start_partial(sequence, payloads)
-
-    def settle(self) -> dict[int, UserCodeError]:
-        """Remove the added messages that the later ones have shown to be bad, and return their errors by sequence
-        number. See `Suspects`.
-        """
-        if not self._suspects.errors:
-            return {}
-        combined = set()
-        for group, values in self._suspects.other_values(self.partials).items():
-            try:
-                reduce(self._code.combine, values)
-                combined.add(group)
-            except KeyboardInterrupt:  # as in `_add_to`
-                raise
-            except BaseException:  # the merge will report this key's error
-                continue
-        return self._suspects.settle(self.partials, combined)
+        return None
 
     def open_keys(self, sequence: int) -> int:
         """Return the number of keys in the partial result that would accept this message, if it is the only one."""
@@ -266,10 +210,13 @@ class Folding:
         if self._every:
             self._stop = min(self._stop, (sequence // self._every + 1) * self._every)
 
-    def _add_to(self, partial: PartialResult, sequence: int, payloads: Sequence[bytes]) -> None:
+    def _add_to(
+        self, partial: PartialResult, sequence: int, payloads: Sequence[bytes]
+    ) -> dict[Key, UserCodeError] | None:
         function, key_of, check_first, checked_key, checked_value, max_value_bytes = self._code
         values, size_bytes, key_count = partial.values, partial.size_bytes, len(partial.values)
         replaced: dict[Key, bytes] = {}
+        errors: dict[Key, UserCodeError] | None = None
         key = None
         try:
             is_interruptible = True  # see `signal_guard`
@@ -279,9 +226,19 @@ class Folding:
                 key = found if type(found) is bytes else checked_key(found)
                 before = values.get(key)
                 if before is not None:
-                    payload = function(before, payload)
-                    if type(payload) is not bytes or (length := len(payload)) > max_value_bytes:
-                        length = len(checked_value(payload))
+                    try:
+                        value = function(before, payload)
+                        if type(value) is not bytes or (length := len(value)) > max_value_bytes:
+                            length = len(checked_value(value))
+                        payload = value
+                    except BaseException as error:  # fails the key, unless this message alone is the cause
+                        if isinstance(error, KeyboardInterrupt) or partial.is_new(key, key_count):
+                            raise
+                        if check_first is not None:
+                            check_first(payload)
+                        errors, length = errors or {}, len(payload)
+                        if key not in partial.failed:
+                            errors.setdefault(key, UserCodeError(key, error))
                     size_bytes += length - len(before)
                     if key not in replaced:
                         replaced[key] = before
@@ -297,9 +254,10 @@ class Folding:
         except BaseException as error:  # anything that user code raises fails these payloads
             is_interruptible = False  # noqa: F841  # read from the stack
             partial.roll_back(replaced, key_count)
-            raise UserCodeError(key) from error
+            raise UserCodeError(key, error) from error
         partial.size_bytes, self._next = size_bytes, sequence + 1
         partial.count += 1
+        return errors
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
@@ -325,9 +283,7 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
         except KeyboardInterrupt:  # as in `Folding._add_to`
             raise
         except BaseException as error:  # as in `Folding._add_to`
-            user_error = UserCodeError(before.key)
-            user_error.__cause__ = error
-            value, has_failed = failed(user_error, before.key), True
+            value, has_failed = failed(UserCodeError(before.key, error), before.key), True
         first = before.first if before.first < entry.first else entry.first
         folded[group] = FoldEntry(before.key, value, first, has_failed, before.identity)
     return list(folded.values())

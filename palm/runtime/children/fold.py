@@ -26,7 +26,6 @@ from palm.runtime.user_code.queues.fold import ReductionSettings, RunningFold
 from palm.runtime.user_code.queues.invocation import OwnInvocation
 from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
@@ -147,16 +146,14 @@ class FoldInChildren(RunningFold):
             [(sequence, values[position]) for sequence, position in position_of.items()],
             every=self._reducing.every,
             limit_bytes=self._partial_bytes,
+            failed=lambda sequence, key, reason: self._key_failed(position_of[sequence], key, reason),
         )
         while rows := tree.rows():
             tree.record_results((yield from self._fold_rows(rows)))
-        partials = tree.partials
-        others = ListFolds(tree.suspects.other_values(partials))
-        while rows := others.rows():
-            others.record_results((yield from self._fold_rows(rows)))
-        for sequence, reason in tree.suspects.settle(partials, others.values).items():
-            self._item_outcomes[position_of[sequence]] = reason
-        self._partials = partials
+        self._partials = tree.partials
+
+    def _key_failed(self, position: int, key: Key, reason: Any) -> bytes:
+        return self._fail_key(self.order[position], key, reason.evidence if isinstance(reason, Lost) else reason)
 
     def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
         """Combine messages that hold per-key partial results. If the values for one key cannot be combined, the failure
@@ -176,9 +173,7 @@ class FoldInChildren(RunningFold):
         while rows := lists.rows():
             lists.record_results((yield from self._fold_rows(rows)))
         for key, reason in lists.failed.items():
-            failure: Failure = reason.evidence if isinstance(reason, Lost) else reason  # type: ignore[assignment]  # see `_fold_rows`
-            self.merge_failures[self.order[key[0]]] = failure
-            failed[key] = encode_failure(failure._replace(text=f"key {earliest[key].key!r:.200}: {failure.text}"))
+            failed[key] = self._key_failed(key[0], earliest[key].key, reason)
         folded = lists.values
         by_position: dict[int, list[FoldEntry]] = {position: [] for position in tables}
         for key, entry in earliest.items():

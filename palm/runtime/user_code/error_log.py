@@ -24,8 +24,9 @@ MAX_LOCATIONS = 1_000
 class ErrorLog:
     """The rate-limited exception log of one instance. The log can be used from any thread."""
 
-    def __init__(self, now: Callable[[], int]) -> None:
+    def __init__(self, now: Callable[[], int], *, reduces: bool = False) -> None:
         self._now = now
+        self._reduces = reduces
         self._last_logged: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
         """For each distinct error, the time at which it was last logged and the number of repeats since then. Errors
         are distinguished by function, exception type and source location, and by whether they occurred on a message's
@@ -50,7 +51,7 @@ class ErrorLog:
         self._last_logged[key] = now, 0
         repeats_text = f", {repeats} more times since this was last logged" if repeats else ""
         traceback_text = printable_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
-        message_text, extra = _describe_current_message()
+        message_text, extra = _describe_current_message(self._reduces and failure.function != "key")
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
         message_text += f", in try {tries} of {max_tries}" if max_tries > 1 else ""
         restore_logging()
@@ -70,7 +71,7 @@ class ErrorLog:
             LOG.handle(record)
 
 
-def _describe_current_message() -> tuple[str, dict[str, object]]:
+def _describe_current_message(is_reducing: bool) -> tuple[str, dict[str, object]]:
     """Describe the current message, as text and as extra fields for the log record."""
     work = CURRENT.get()
     if work is None:
@@ -80,7 +81,7 @@ def _describe_current_message() -> tuple[str, dict[str, object]]:
     trace = Envelope(work, work.index).trace.hex()
     if header.form == PayloadForm.TABLES:
         return " while merging partial results", {"palm_trace": trace}
-    if len(work.together) > 1:
+    if is_reducing or len(work.together) > 1:  # the current message may not be the cause
         return f" in a batch of job {job}", {"palm_job": job, "palm_trace": trace}
     fields = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}
     return f" at message {sequence} of job {job}", fields

@@ -1,7 +1,7 @@
 """Runs the functions of a server that reduces (folds) many messages into one result per key.
 
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
-message that cannot be combined fails without affecting the other messages. The whole table is reported only once, as
+message with the wrong type, or without a key, fails alone. The whole table is reported only once, as
 the result of the first message that was combined into the table. Consecutive batches of one job share their tables
 if they arrive in time, which leaves fewer tables for the client to merge.
 """
@@ -30,7 +30,7 @@ from palm.core.reduction.folding import (
     UserCodeError,
     fold_tables,
 )
-from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
+from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
@@ -117,10 +117,8 @@ class RunningFold(Invocation, ABC):
         """The size in bytes at which a partial result is considered full, so that further messages go into a new
         partial result.
         """
-        self.merge_failures: dict[int, Failure] = {}
-        """The errors that occurred while merging tables of partial results, by message index. Only one error is kept
-        per message, even if several of its keys failed.
-        """
+        self._key_failures: dict[int, Failure] = {}
+        """The errors of failed keys, for the statistics. Only one is kept for each message index."""
         self._item_outcomes: list[Any] = []
         """The outcome of each message handled so far, in the same order as `self.order`. An entry is None if the
         message was added to a partial result. An entry is bytes if the message itself contained tables of partial
@@ -160,7 +158,12 @@ class RunningFold(Invocation, ABC):
             event = finished(self.effect, list(own), list(own.values()))
             sequences, payloads = [*own, *sequences], event.payloads + payloads
             statuses = bytearray(status or Status.FOLDED for status in event.statuses or bytes(len(own))) + statuses
-        self._context.reporter.finish_fold(self, sequences, payloads, statuses, self.merge_failures.values())
+        self._context.reporter.finish_fold(self, sequences, payloads, statuses, self._key_failures.values())
+
+    def _fail_key(self, index: int, key: Key, failure: Failure) -> bytes:
+        """Record that the reduce function failed for a key, and return the error that replaces the key's value."""
+        self._key_failures[index] = failure
+        return encode_failure(failure._replace(text=f"key {encoding_and_identity(key)[0]!r:.200}: {failure.text}"))
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -218,8 +221,6 @@ class FoldCall(RunningFold):
         may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
         self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
         self._work = Work(effect.batch, effect.expires, context.host.now)
-        self._late_failures: dict[int, Failure] = {}
-        """The messages that were added first and then found to be bad, by position in `order`."""
         self._sharing: list[FoldCall] = [self]
         """The unreported batches that share `_folding`, in order. All are reported when the last has been handled."""
 
@@ -246,7 +247,7 @@ class FoldCall(RunningFold):
 
     def _run_each(self) -> Iterator[object]:
         """Add each message to the reduction, and yield its outcome in the format described for `_item_outcomes`."""
-        work, batch, add, last = self._work, self.effect.batch, self._folding.add, self.order[-1]
+        work, batch, add = self._work, self.effect.batch, self._folding.add
         CURRENT.set(work)
         RING.set(self._context.ring)
         must_admit = work.expires is not None or self._context.begins is not None
@@ -261,33 +262,26 @@ class FoldCall(RunningFold):
                         outcome = copy_context().run(self._fold_tables, index, payloads[index], self.attempt(index))
                     else:
                         parts = decode_parts(payloads[index]) if form else (payloads[index],)
-                        copy_context().run(add, int(sequences[index]), parts)
+                        if errors := copy_context().run(add, int(sequences[index]), parts):
+                            for key, key_error in errors.items():
+                                self._folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
                 except UserCodeError as user_error:
                     outcome = self._user_failure(user_error, self.attempt(index))
                 except BadFrame as error:
                     text = f"received invalid input: {error}"
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
-            if index == last and (errors := copy_context().run(self._folding.settle)):
-                self._fail_added(errors)
             yield outcome
 
-    def _fail_added(self, errors: dict[int, UserCodeError]) -> None:
-        for position, index in enumerate(self.order):
-            if (error := errors.get(self.effect.batch.sequences[index])) is not None:
-                self._work.index = index
-                self._late_failures[position] = self._user_failure(error, self.attempt(index))
-
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
-        def failed(user_error: UserCodeError, key: bytes) -> bytes:
-            failure = self.merge_failures[index] = self._user_failure(user_error, attempt)
-            return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
+        table = fold_tables(decode_tables(payload), self._code.combine, partial(self._key_failed, index))
+        return self._encode_table(table, attempt)
 
-        return self._encode_table(fold_tables(decode_tables(payload), self._code.combine, failed), attempt)
+    def _key_failed(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
+        return self._fail_key(index, key, self._user_failure(user_error, self.attempt(index)))
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
-        error = user_error.__cause__
-        assert error is not None, "a UserCodeError has a cause"
-        return self._context.outcomes.exception_failure("key" if user_error.key is None else self._name, error, attempt)
+        name = "key" if user_error.key is None else self._name
+        return self._context.outcomes.exception_failure(name, user_error.error, attempt)
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
 
@@ -298,8 +292,6 @@ class FoldCall(RunningFold):
         self._item_outcomes += outcomes
         if len(self._item_outcomes) < len(self.order):
             return
-        for position, failure in self._late_failures.items():
-            self._item_outcomes[position] = failure
         if self is not self._sharing[-1]:
             return
         host, keys = self._context.host, self._folding.open_keys(self._last_sequence + 1)
