@@ -27,6 +27,16 @@ much longer than this size.
 """
 
 
+class FailedTry(msgspec.Struct, gc=False):
+    """The error that an event's first try gave in a request with other events."""
+
+    failure: bytes
+    """The encoded `Failure`."""
+    is_retriable: bool = False
+    delay_s: float | None = None
+    """The delay that the function asked for, if any."""
+
+
 class Request(msgspec.Struct, gc=False):
     """A request to a keyed or windowed stream server. The request asks the server to describe itself, to find the keys
     and timestamps of events, or to update the state of each key with that key's events.
@@ -50,6 +60,8 @@ class Request(msgspec.Struct, gc=False):
     sequences: list[int] = []
     accepts_bare_results: bool = False
     """Whether the reply may have an event's only result without a tuple, which release 0.3.0 cannot decode."""
+    failed_try: FailedTry | None = None
+    """The `failed_try` of the previous reply, if the request has only that event."""
 
 
 class Description(msgspec.Struct):
@@ -66,6 +78,8 @@ class Description(msgspec.Struct):
     """
     ahead_s: float | None = YEAR_S
     """The `ahead` of the window. It is not in `WindowSpec`, which is encoded as an array of a fixed length."""
+    applies_singly: bool = False
+    """Whether an "apply" request must have only one event, because the function has a timeout or a rate limit."""
 
 
 class Reply(msgspec.Struct, gc=False):
@@ -75,7 +89,7 @@ class Reply(msgspec.Struct, gc=False):
     In the answer to "classify", `keys` holds each event's key as JSON and, for a windowed server, `times_us` holds each
     event's timestamp. In the answer to "apply", `results` holds the results that each event produced. `next_raises` is
     true if the user's function raised an exception for the first event that the answer does not cover. The client then
-    resends the failing event on its own, so that the event fails or is retried like any other message.
+    resends that event on its own with `failed_try`, so that the event fails or is retried like any other message.
     """
 
     answered: int = 0
@@ -86,6 +100,8 @@ class Reply(msgspec.Struct, gc=False):
     took_ns: int | None = None
     """How long the server spent on the events, or None if it runs release 0.4.0 or earlier."""
     next_raises: bool = False
+    failed_try: FailedTry | None = None
+    """None if the server runs release 0.4.0 or earlier, which calls the function again."""
 
 
 encode = msgspec.msgpack.encode

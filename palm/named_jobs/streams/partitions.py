@@ -20,7 +20,7 @@ from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
 from palm.payloads.declared import StringForm
 from palm.wire.source_record import NO_RECORD, Record
-from palm.wire.streams import Reply, Request, decode_reply, encode_request
+from palm.wire.streams import FailedTry, Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WORK_PER_PARTITION_S = 0.004
@@ -80,11 +80,13 @@ class Event(msgspec.Struct, gc=False):
 class PartitionedSender:
     """Sends batches of events to one stateful function, split into parallel partitions.
 
-    The `send` callback sends one request for each partition and waits for the replies.
+    The `send` callback sends one request for each partition and waits for the replies. For `applies_singly`, see
+    `Description`.
     """
 
-    def __init__(self, send: Send) -> None:
+    def __init__(self, send: Send, *, applies_singly: bool) -> None:
         self._send = send
+        self._applies_singly = applies_singly
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
@@ -105,10 +107,16 @@ class PartitionedSender:
 
     def _partition_count(self, operation: Operation, events: list[Event]) -> int:
         """Choose enough partitions that most of them need only one request, because each round waits for all."""
+        if self._is_single(operation):
+            return MAX_PARTITIONS
         return max(self._partition_counts[operation], 3 * len(events) // (2 * MAX_REQUEST_EVENTS))
 
+    def _is_single(self, operation: Operation) -> bool:
+        return self._applies_singly and operation == "apply"
+
     def _run(self, operation: Operation, groups: list[list[Event]]) -> None:
-        partitions, work_s = [_Partition(operation, events) for events in groups if events], 0.0
+        max_events = 1 if self._is_single(operation) else MAX_REQUEST_EVENTS
+        partitions, work_s = [_Partition(operation, events, max_events) for events in groups if events], 0.0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
             ids = [partition.sent[0].id for partition in partitions]
@@ -121,7 +129,7 @@ class PartitionedSender:
 
 
 class _Partition:
-    def __init__(self, operation: Operation, events: list[Event]) -> None:
+    def __init__(self, operation: Operation, events: list[Event], max_events: int) -> None:
         self.sent: list[Event] = []
         """The events of the request in flight."""
         self.payload = b""
@@ -129,10 +137,12 @@ class _Partition:
         """The time that the server has reported for its latest reply."""
         self._operation = operation
         self._events = events
+        self._max_events = max_events
         self._next = 0
+        self._failed_try: FailedTry | None = None
         self._isolate_until = 0
-        """The index below which events are sent one at a time. When a request with several events fails, its events are
-        resent individually to find the one that caused the failure.
+        """The index below which events are sent one at a time. When a request with several events fails as a whole,
+        as after crashes, its events are resent individually to find the one that caused the failure.
         """
         self._states: list[State] = []
         """The states in the request that is in flight."""
@@ -150,6 +160,7 @@ class _Partition:
         return False
 
     def on_ending(self, ending: Ending) -> None:
+        self._failed_try = None
         if isinstance(ending, bytes):
             try:
                 return self._on_reply(decode_reply(ending))
@@ -163,7 +174,7 @@ class _Partition:
         self._next += 1
 
     def _request(self) -> Request:
-        max_events = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
+        max_events = 1 if self._next < self._isolate_until else self._max_events
         while True:
             self.sent = sent = self._events[self._next : self._next + max_events]
             slot_of = defaultdict[State, int](count().__next__)
@@ -178,7 +189,9 @@ class _Partition:
         records, ids = [event.record for event in sent], [event.id for event in sent]
         records = records[:1] if records.count(records[0]) == len(records) else records
         sequences = [event.sequence or 0 for event in sent]
-        return Request(self._operation, ids, payloads, counts, slots, states, records, sequences, True)
+        return Request(
+            self._operation, ids, payloads, counts, slots, states, records, sequences, True, self._failed_try
+        )
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):
@@ -196,4 +209,4 @@ class _Partition:
         self._next += reply.answered
         self.took_ns = reply.took_ns
         if reply.next_raises:
-            self._isolate_until = self._next + 1
+            self._isolate_until, self._failed_try = self._next + 1, reply.failed_try

@@ -312,7 +312,7 @@ class _StatefulServer:
         self._index = index
         self._takes = description.takes
         self._has_json_windows = description.window is not None and description.value_encoding == "json"
-        self._sender = PartitionedSender(self._send)
+        self._sender = PartitionedSender(self._send, applies_singly=description.applies_singly)
 
     def classify(self, events: list[Event]) -> list[Event]:
         """Ask the server for the key and time of each event, unless that has been done. Returns the events whose key

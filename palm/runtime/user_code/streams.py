@@ -38,11 +38,12 @@ from palm.payloads.json_codec import encode_json
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
 from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.results.deferred_errors import DeferError, ResumeError
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.scope import await_in_context
 from palm.wire import streams
 from palm.wire.source_record import NO_RECORD
-from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
+from palm.wire.streams import MAX_KEY_BYTES, Description, FailedTry, Reply, Request
 
 Function = Callable[..., Any]
 _UNORDERED = (dict, set, frozenset)
@@ -50,8 +51,8 @@ _UNORDERED = (dict, set, frozenset)
 MAX_REQUEST_NS = 1_000_000_000
 MAX_RESULTS_BYTES = 4 * 1024 * 1024
 """Limits on the time and the result size of one request. A server stops processing a request's events after
-`MAX_REQUEST_NS`, or once the size of the results reaches `MAX_RESULTS_BYTES`. The remaining events are left for the
-next request. These limits bound the size of a reply, and the amount of work that a crash can lose.
+`MAX_REQUEST_NS`, or once the results and the growth of the states reach `MAX_RESULTS_BYTES`. The remaining events are
+left for the next request. These limits bound the size of a reply, and the amount of work that a crash can lose.
 """
 
 
@@ -67,7 +68,8 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     if is_async and traits.window is not None:
         raise BadRequest(f"function {name!r} is async: a reduction runs synchronously, so use def")
     stage = _KeyedStage(function, name, traits) if traits.window is None else _WindowedStage(function, name, traits)
-    # A timeout or a rate limit applies to a request, so a request must not add much to the time of its last event.
+    # A timeout or a rate limit applies to a request. Clients of release 0.4.0 send several events in spite of that.
+    stage.description.applies_singly = bool(options.timeout_ns or options.rate)
     budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
 
     @wraps(function)
@@ -98,8 +100,8 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
 class _Call:
     """One request that contains a batch of events, together with the reply that is being built for the request.
 
-    This object can be used as a context manager. If the request has several events, an exception in the `with` block is
-    suppressed, and `Reply.next_raises` is set instead. If the request has only one event, the exception propagates.
+    This object is a context manager. If the request has several events, an exception in the `with` block concerns only
+    the current event, and is deferred to the request that resends it.
     """
 
     def __init__(self, payload: bytes, budget_ns: int) -> None:
@@ -109,6 +111,8 @@ class _Call:
             raise RefusedResult("BAD_REQUEST", "BadRequest", text)
         work = CURRENT.get()
         assert work is not None, "a served function has a message"
+        if request.failed_try is not None and work.tries == 1:
+            raise ResumeError(request.failed_try)
         self.request: Request = request
         self.reply = Reply(states=request.states)
         self.results_bytes = self.used_slots = 0
@@ -133,10 +137,14 @@ class _Call:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._work.event_id, self.reply.took_ns = "", self._work.now() - self._began_at
-        self.reply.next_raises = isinstance(error, Exception) and len(self.request.events) > 1
-        return self.reply.next_raises
+        if error is not None and len(self.request.events) > 1:
+            raise DeferError(error, self._reply_with)
+
+    def _reply_with(self, failed_try: FailedTry) -> bytes:
+        self.reply.next_raises, self.reply.failed_try = True, failed_try
+        return streams.encode(self.reply)
 
 
 class _KeyedStage:
@@ -190,7 +198,9 @@ class _KeyedStage:
             results = only if call.request.accepts_bare_results else (only,)
             call.results_bytes += len(only)
         encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
-        call.reply.states[call.request.slots[index]] = encoded
+        states, slot = call.reply.states, call.request.slots[index]
+        call.results_bytes += len(encoded or b"") - len(states[slot] or b"")
+        states[slot] = encoded
         call.reply.results.append(results)
 
 
@@ -228,6 +238,7 @@ class _WindowedStage:
             after = self._encode(self._decode(event)) if before is None else self._combine(before, event)
             changes.append((slot, _as_bytes(after, "value")))
         for slot, value in changes:
+            call.results_bytes += len(value) - len(states[slot] or b"")
             states[slot] = value
 
 

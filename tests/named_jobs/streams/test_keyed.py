@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -157,6 +158,58 @@ def test_context_variables_end_with_their_event(function) -> None:
         run = sim.client().run("numbers", range(30), f"users.{function}", returns=int)
         assert results(run) == [[number] for number in range(30)]
         assert dict(run.stream.states(returns=int)) == {1: 30}
+
+
+@pytest.mark.parametrize(
+    ("options", "is_async"),
+    [({}, False), ({"retries": 2}, True), ({"timeout": 1}, False), ({"retries": 1, "process": True}, False)],
+    ids=str,
+)
+def test_each_event_runs_as_often_as_a_message_of_its_own_would(options: dict, is_async: bool, caplog) -> None:
+    """An event names what the function does on each try. Errors reach the log with their exception."""
+    calls, errors = Counter(), {"raise": ValueError, "exit": SystemExit}
+
+    def begin(self, event: str) -> str:
+        calls[event, self.message.tries] += 1
+        step = event.split()[1 + self.message.tries]
+        if step in errors:
+            raise errors[step](event)
+        return step
+
+    def plain(self, count: int | None, event: str) -> tuple[int, int]:
+        time.sleep(1.5 * (begin(self, event) == "hang"))
+        return (count or 0) + 1, (count or 0) + 1
+
+    async def awaiting(self, count: int | None, event: str) -> tuple[int, int]:
+        await asyncio.sleep(1.5 * (begin(self, event) == "hang"))
+        return (count or 0) + 1, (count or 0) + 1
+
+    def key(self, event: str) -> str:
+        calls[event, "key"] += 1
+        return {"a": "a", "b": "b"}[event[0]]
+
+    rng, steps = random.Random(1), ["ok"] * 4 + [*errors, "hang" if "timeout" in options else "raise"]
+    events = [" ".join([rng.choice("aaaabbbb?"), str(n), *rng.choices(steps, k=3)]) for n in range(50)]
+    expected_calls, counts, expected = Counter((event, "key") for event in events), Counter(), []
+    for event in events:
+        name, _, *steps = event.split()
+        ending = "KeyError"
+        for tries, step in enumerate(steps[: 1 + options.get("retries", 0)] if name != "?" else [], 1):
+            expected_calls[event, tries], counts[name] = 1, counts[name] + (step == "ok")
+            ending = {"ok": [counts[name]], "raise": "ValueError", "exit": "SystemExit", "hang": "TimeoutError"}[step]
+            if step != "raise":
+                break
+        if name == "?":
+            expected_calls[event, "key"] += options.get("retries", 0)
+        expected.append(ending)
+    update = palm.function(**options)(awaiting if is_async else plain)
+    with simulate(type("Counts", (KeyedServer,), {"key": key, "update": update}), name="counts", instances=2) as sim:
+        outcomes = sim.client().run("events", events, "counts.update", returns=int).outcomes()
+        assert [outcome.error.kind if outcome.error else outcome.results for outcome in outcomes] == expected
+    assert calls == expected_calls
+    assert "process" in options or any(
+        record.exc_info and record.exc_info[0] is ValueError for record in caplog.records
+    )
 
 
 def test_event_that_kills_its_instances_fails_alone() -> None:
