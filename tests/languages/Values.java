@@ -14,7 +14,8 @@ public class Values extends Records implements Identified<UUID> {
     @interface Nullable {}
 
     record Times(
-        LocalDateTime local, OffsetDateTime offset, ZonedDateTime zoned, LocalTime time, Duration duration, Map<LocalDateTime, Duration> keyed) {}
+        LocalDateTime local, OffsetDateTime offset, ZonedDateTime zoned, LocalTime time, Duration duration, Map<LocalDateTime, Duration> keyed,
+        Date date, java.sql.Timestamp timestamp, java.sql.Date sqlDate, java.sql.Time sqlTime) {}
 
     record Page<T>(List<T> items, T first) {}
 

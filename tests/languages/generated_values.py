@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import math
 import struct
 from collections.abc import Iterator
@@ -64,10 +65,25 @@ class Generator(Random):
                 "time": self.time().time(),
                 "duration": self.duration(),
                 "keyed": dict(self.several(lambda: (self.time(), self.duration()))),
+                "date": self.time().replace(microsecond=self.randrange(1000) * 1000, tzinfo=UTC),
+                "timestamp": self.time().replace(tzinfo=UTC),
+                "sqlDate": self.time().date(),
+                "sqlTime": self.time().time().replace(microsecond=0),
             },
             "days": {"items": self.several(lambda: self.time().date()), "first": self.time().date()},
             "next": self.bean() if self.random() < 0.2 else None,
         }
+
+    def with_repeated_keys(self, value: Any) -> str:
+        """Write a JSON value so that some keys first appear with another value, which the later one replaces."""
+        if isinstance(value, list):
+            return f"[{','.join(map(self.with_repeated_keys, value))}]"
+        if not isinstance(value, dict):
+            return json.dumps(value)
+        repeated = [key for key in value if self.random() < 0.1]
+        first = {key: self.choice([part, self.untyped()]) if key in repeated else part for key, part in value.items()}
+        members = [*first.items(), *((key, value[key]) for key in repeated)]
+        return "{" + ",".join(f"{json.dumps(key)}:{self.with_repeated_keys(part)}" for key, part in members) + "}"
 
     def several(self, generate: Any) -> list[Any]:
         return [generate() for _ in range(self.randrange(3))]

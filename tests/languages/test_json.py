@@ -24,7 +24,8 @@ OPTIONAL = ("note", "next")
 
 @pytest.fixture(scope="module")
 def client(classes: str) -> Iterator[Client]:
-    with simulated_client([*JAVA_COMMAND, "-cp", classes, "Values"], "values") as made:
+    command = [*JAVA_COMMAND, "-Duser.timezone=America/Lima", "-cp", classes, "Values"]
+    with simulated_client(command, "values") as made:
         yield made
 
 
@@ -76,7 +77,8 @@ def test_times_are_not_converted_between_local_and_zoned(client: Client) -> None
     bean = Generator(3).bean()
     zoned, local = datetime(2030, 1, 2, tzinfo=UTC), datetime(2030, 1, 2)
     assert_rejected(client, "values.bean", replaced(bean, ("times", "local"), zoned), "without a UTC offset")
-    assert_rejected(client, "values.bean", replaced(bean, ("times", "offset"), local), "with a UTC offset")
+    for field in ("offset", "date", "timestamp"):
+        assert_rejected(client, "values.bean", replaced(bean, ("times", field), local), "with a UTC offset")
 
 
 def test_bean_may_omit_fields_that_have_a_default_or_are_nullable(client: Client) -> None:
@@ -113,8 +115,20 @@ def test_type_ids_and_object_ids_are_written_back(client: Client, is_own_mapper:
         client.call("values.ownMapper", False)
 
 
-def test_key_that_is_repeated_after_a_complete_record_is_rejected(client: Client) -> None:
-    assert_rejected(client, "values.price", '{"netAmount":1,"receipt":"","netAmount":2}', "duplicate field netAmount")
+@pytest.mark.parametrize("function", ["all", "bean"])
+def test_last_value_of_a_repeated_key_counts_as_in_python(client: Client, function: str) -> None:
+    generator = Generator(5)
+    values = [encode_value(getattr(generator, function)()) for _ in range(50)]
+    payloads = [generator.with_repeated_keys(json.loads(value)) for value in values]
+    assert list(map(json.loads, payloads)) == list(map(json.loads, values))
+    assert list(client.map(payloads, f"values.{function}", ordered=True)) == values
+
+
+def test_repeated_key_hides_neither_a_mismatch_nor_the_mark_of_bytes(client: Client) -> None:
+    assert_rejected(client, "values.price", '{"netAmount":1,"receipt":"","netAmount":true}', "got true at $.netAmount")
+    price = pydantic.create_model("Price", netAmount=(Decimal, ...), receipt=(bytes, ...))
+    sent = price(netAmount=Decimal("1.50"), receipt=b"abcd")
+    assert client.call("values.price", b'{"receipt":7,' + encode_value(sent)[1:], returns=price) == sent
 
 
 def test_pydantics_bytes_are_recognized_before_the_type_id(client: Client) -> None:

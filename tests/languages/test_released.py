@@ -119,6 +119,7 @@ def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path,
     subprocess.run(["javac", "-cp", library, "-d", tmp_path, HERE / "Records.java"], check=True)
     texts = ["1.0", "1e2", "-0", "1e999", "1e39", "128", "1" * 4300, "1" * 4301, "NaN", "01", "[" * 200 + "]" * 200]
     texts += ["[" * 300 + "]" * 300, '"\\ud800"', '{"value":"a","more":{"value":1}}']
+    texts += ['{"value":"a","value":"b"}', '{"value":1,"value":"b"}', '{"value":"a","value":1}']
     others = [None, ..., True, 0, 2**40, 1.5, "", " ", "0", "1.5", "true", "NaN", " SMALL", "small", "YQ", "a", "-_8="]
     others += ["A" * 22 + "==", "2024-02-29", "2024-02-29T00:00", "2024-02-29T00:00+02:00", [], [1], [None], ["a"]]
     others += [
@@ -136,6 +137,7 @@ def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path,
             cases |= {
                 (path, text[:50]): json.dumps(replaced(value, path, "<>")).replace('"<>"', text) for text in texts
             }
+        cases |= {("repeated keys", len(cases) + i): generate.with_repeated_keys(value) for i in range(50)}
     payloads = list(cases.values())
     seen = []
     for path in (f"{tmp_path}:{library}", classes):

@@ -54,13 +54,15 @@ final class JsonReader {
         return (parser.hasMarks() ? current.reader().withAttribute(JsonSyntax.Parser.class, parser) : current.reader()).readValue(parser);
     }
 
-    /** Applies a step to a text that must hold exactly one value. */
+    /** Applies a step to a text that must hold exactly one value. If an object repeats a key, its last value counts, as in Python. */
     static <T> T parse(String text, Step<T> step) {
         try {
             return parseOnce(text, step);
         } catch (IOException | RuntimeException mismatch) {
             try { // a syntax error anywhere is the more useful report
-                parseOnce(text, JsonParser::skipChildren);
+                if (parseOnce(text, RepeatedKeys::occurIn)) {
+                    return parse(parseOnce(text, RepeatedKeys::keepLast).toString(), step);
+                }
             } catch (StreamConstraintsException tooLarge) {
                 throw new IllegalArgumentException("JSON exceeds a limit: " + tooLarge.getOriginalMessage(), tooLarge);
             } catch (IOException malformed) {

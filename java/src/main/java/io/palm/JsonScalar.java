@@ -3,6 +3,8 @@ package io.palm;
 import com.fasterxml.jackson.core.JsonToken;
 import java.math.BigDecimal;
 import java.math.BigInteger;
+import java.sql.Time;
+import java.sql.Timestamp;
 import java.time.DateTimeException;
 import java.time.Duration;
 import java.time.Instant;
@@ -14,7 +16,9 @@ import java.time.OffsetTime;
 import java.time.ZonedDateTime;
 import java.time.format.DateTimeFormatter;
 import java.time.format.DateTimeFormatterBuilder;
+import java.util.ArrayList;
 import java.util.Base64;
+import java.util.Date;
 import java.util.List;
 import java.util.Locale;
 import java.util.UUID;
@@ -34,7 +38,7 @@ record JsonScalar<T>(Class<T> type, String expected, Predicate<JsonToken> accept
     private static final DateTimeFormatter SECONDS = DateTimeFormatter.ofPattern("HH:mm:ss", Locale.ROOT);
     private static final String ZONED = "a time with a UTC offset";
 
-    static final List<JsonScalar<?>> ALL = List.of(
+    static final List<JsonScalar<?>> ALL = withSqlTypes(
         new JsonScalar<>(Boolean.class, "a boolean", JsonToken::isBoolean, Boolean::valueOf, null),
         number(Byte.class, "an 8-bit integer", Byte::valueOf),
         number(Short.class, "a 16-bit integer", Short::valueOf),
@@ -55,7 +59,8 @@ record JsonScalar<T>(Class<T> type, String expected, Predicate<JsonToken> accept
         string(LocalDateTime.class, "a time without a UTC offset", LocalDateTime::parse, JsonScalar::formatDateTime),
         string(OffsetDateTime.class, ZONED, OffsetDateTime::parse, time -> formatDateTime(time.toLocalDateTime()) + time.getOffset()),
         string(ZonedDateTime.class, ZONED, ZonedDateTime::parse, time -> formatDateTime(time.toLocalDateTime()) + time.getOffset()),
-        string(Instant.class, ZONED, text -> OffsetDateTime.parse(text).toInstant(), JsonScalar::formatInstant),
+        string(Instant.class, ZONED, JsonScalar::parseInstant, JsonScalar::formatInstant),
+        string(Date.class, ZONED, text -> Date.from(parseInstant(text)), date -> formatInstant(date.toInstant())),
         string(Duration.class, "a duration", Duration::parse, JsonScalar::formatDuration));
 
     /** Returns the value that a text stands for, or null if it is invalid. */
@@ -65,6 +70,23 @@ record JsonScalar<T>(Class<T> type, String expected, Predicate<JsonToken> accept
         } catch (IllegalArgumentException | DateTimeException rejected) {
             return null;
         }
+    }
+
+    /** Adds the subclasses of Date, unless a custom runtime lacks their module. */
+    private static List<JsonScalar<?>> withSqlTypes(JsonScalar<?>... scalars) {
+        List<JsonScalar<?>> all = new ArrayList<>(List.of(scalars));
+        if (ModuleLayer.boot().findModule("java.sql").isPresent()) {
+            all.addAll(Sql.ALL);
+        }
+        return List.copyOf(all);
+    }
+
+    /** Jackson would drop a timestamp's microseconds, and read a date in UTC but write it in the JVM's time zone. */
+    private static final class Sql {
+        static final List<JsonScalar<?>> ALL = List.of(
+            string(Timestamp.class, ZONED, text -> Timestamp.from(parseInstant(text)), time -> formatInstant(time.toInstant())),
+            string(java.sql.Date.class, "a date", text -> java.sql.Date.valueOf(LocalDate.parse(text)), java.sql.Date::toString),
+            string(Time.class, "a time of day without a UTC offset", text -> Time.valueOf(LocalTime.parse(text)), Time::toString));
     }
 
     private static <T> JsonScalar<T> number(Class<T> type, String expected, Function<String, T> parser) {
@@ -85,6 +107,10 @@ record JsonScalar<T>(Class<T> type, String expected, Predicate<JsonToken> accept
         }
         BigInteger integer = new BigInteger(text);
         return integer.bitLength() < Long.SIZE ? (Number) integer.longValue() : integer;
+    }
+
+    private static Instant parseInstant(String text) {
+        return OffsetDateTime.parse(text).toInstant();
     }
 
     private static String formatInstant(Instant time) {

@@ -7,6 +7,7 @@ import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.io.NumberOutput;
 import com.fasterxml.jackson.core.util.JsonGeneratorDelegate;
 import com.fasterxml.jackson.core.util.JsonParserDelegate;
+import com.fasterxml.jackson.databind.node.TextNode;
 import java.io.IOException;
 import java.math.BigDecimal;
 import java.nio.charset.StandardCharsets;
@@ -72,6 +73,15 @@ final class JsonSyntax {
         /** Returns the bytes that a string of this source stands for. */
         byte[] bytesOf(String text) {
             return marked != null && marked.contains(text) ? text.getBytes(StandardCharsets.UTF_8) : parseBytes(text);
+        }
+
+        /** Returns the current scalar token as JSON, with its mark. A number keeps its digits. */
+        String scalarAsJson() throws IOException {
+            String text = getText();
+            if (!hasToken(JsonToken.VALUE_STRING)) {
+                return text;
+            }
+            return TextNode.valueOf(text) + (marked != null && marked.contains(text) ? UTF8_MARK : "");
         }
 
         @Override

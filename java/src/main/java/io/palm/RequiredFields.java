@@ -206,7 +206,8 @@ final class RequiredFields {
                 Integer position = field == null ? null : positions.get(field.getName());
                 if (position != null) {
                     if (field instanceof CreatorProperty && seen.cardinality() == fields.size() && seen.cardinality() == bean.getPropertyCount()) {
-                        throw StrictDeserializer.mismatch(context, "duplicate field " + field.getName()); // Jackson has already created the value
+                        // Jackson has already created the value. JsonReader tries again without the earlier key, unless that is an alias.
+                        throw StrictDeserializer.mismatch(context, "duplicate field " + field.getName());
                     }
                     seen.set(position);
                 }
