@@ -66,8 +66,16 @@ public final class Palm {
         return call(route, payload, returns, Duration.ZERO);
     }
 
+    public static <T> T call(String route, Object payload, Class<T> returns, Duration timeout) {
+        return call(route, payload, returns, timeout, Map.of());
+    }
+
     public static <T> T call(String route, Object payload, PayloadType<T> returns, Duration timeout) {
         return call(route, payload, returns, timeout, Map.of());
+    }
+
+    public static <T> T call(String route, Object payload, Class<T> returns, Duration timeout, Map<String, String> headers) {
+        return call(route, payload, PayloadType.of(returns), timeout, headers);
     }
 
     /** Calls another server with headers that add to the inherited ones. A zero timeout means the default. */

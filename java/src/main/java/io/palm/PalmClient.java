@@ -86,7 +86,15 @@ public final class PalmClient implements AutoCloseable {
     }
 
     public <T> CompletableFuture<T> callAsync(String route, Object payload, Class<T> returns) {
-        return callAsync(route, payload, PayloadType.of(returns), new Options());
+        return callAsync(route, payload, returns, new Options());
+    }
+
+    public <T> CompletableFuture<T> callAsync(String route, Object payload, Class<T> returns, Options options) {
+        return callAsync(route, payload, PayloadType.of(returns), options);
+    }
+
+    public <T> CompletableFuture<T> callAsync(String route, Object payload, PayloadType<T> returns) {
+        return callAsync(route, payload, returns, new Options());
     }
 
     public <T> CompletableFuture<T> callAsync(String route, Object payload, PayloadType<T> returns, Options options) {
@@ -106,6 +114,10 @@ public final class PalmClient implements AutoCloseable {
 
     public <T> Stream<T> stream(String route, Object payload, Class<T> returns, Options options) {
         return stream(route, payload, PayloadType.of(returns), options);
+    }
+
+    public <T> Stream<T> stream(String route, Object payload, PayloadType<T> returns) {
+        return stream(route, payload, returns, new Options());
     }
 
     public <T> Stream<T> stream(String route, Object payload, PayloadType<T> returns, Options options) {
