@@ -1,5 +1,6 @@
 /** Describes a function's exception to the instance. See Failure in protos/worker.proto. */
 
+import { format } from "node:util";
 import { encodeError, PalmError } from "./error.js";
 import { Writer } from "./wire.js";
 
@@ -31,15 +32,19 @@ export class Retry extends Error {
 }
 
 export function encodeFailure(thrown, { retries, retryOn = () => true }, { revision }) {
-  const error = thrown instanceof Error ? thrown : new Error(String(thrown));
+  const error = thrown instanceof Error ? thrown : { name: "Error", message: textOf(() => thrown) };
   const failure = new Writer();
   const { nested, isWrapped } = findPalmError(error);
   if (nested) {
     failure.bytes(5, encodeError(nested)).flag(6, isWrapped);
   }
-  let text = error.message;
+  let text = textOf(() => error.message);
   if (!(error instanceof Retry)) {
-    failure.flag(4, retries && !(error instanceof BadPayload) && retryOn(thrown));
+    try {
+      failure.flag(4, retries && !(error instanceof BadPayload) && retryOn(thrown));
+    } catch (broken) {
+      text += ` (not retried, because retryOn threw ${textOf(() => String(broken))})`;
+    }
   } else if (!retries) {
     text += ", but it has no retries: set the option retries";
   } else if (error.delayMs === undefined) {
@@ -49,19 +54,35 @@ export function encodeFailure(thrown, { retries, retryOn = () => true }, { revis
   } else {
     failure.flag(4, true).entry(7, Math.round(error.delayMs * 1000));
   }
-  return failure.text(1, error.name).text(2, text).text(3, error.stack).data();
+  const stacks = Array.from(chainOfCauses(error), (link) => textOf(() => link.stack ?? ""));
+  return failure.text(1, textOf(() => error.name)).text(2, text).text(3, stacks.join("\nCaused by: ")).data();
+}
+
+/** Formats a part of a thrown value. This must not throw, because ending the process would run the function again. */
+function textOf(read) {
+  try {
+    return format("%s", read());
+  } catch {
+    return "<a value whose toString() failed>";
+  }
+}
+
+/** Yields an error and each of its causes once. The cause of an AggregateError is its first error. */
+function* chainOfCauses(error) {
+  for (const seen = new Set(); error instanceof Error && !seen.has(error); error = error instanceof AggregateError ? error.errors[0] : error.cause) {
+    seen.add(error);
+    yield error;
+  }
 }
 
 /** Finds the PalmError that an error is, or the first in its chain of causes. An AggregateError stands for its first error. */
 function findPalmError(error) {
   let isWrapped = false;
-  for (const seen = new Set(); error instanceof Error && !seen.has(error); ) {
-    if (error instanceof PalmError) {
-      return { nested: error, isWrapped };
+  for (const link of chainOfCauses(error)) {
+    if (link instanceof PalmError) {
+      return { nested: link, isWrapped };
     }
-    seen.add(error);
-    isWrapped ||= !(error instanceof AggregateError);
-    error = error instanceof AggregateError ? error.errors[0] : error.cause;
+    isWrapped ||= !(link instanceof AggregateError);
   }
   return {};
 }

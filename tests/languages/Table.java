@@ -21,8 +21,45 @@ public class Table implements Lifecycle {
     }
 
     @PalmFunction
+    @SuppressWarnings("serial")
+    public String unprintable(String text) {
+        throw new RuntimeException() {
+            @Override
+            public String getMessage() {
+                throw new IllegalStateException();
+            }
+        };
+    }
+
+    @PalmFunction
     public byte[] calls(String route) {
-        return Palm.call(route, new byte[0], Duration.ofMillis(route.equals("back.hangs") ? 200 : 0));
+        return Palm.call(route, "", byte[].class, Duration.ofMillis(route.equals("back.hangs") ? 200 : 0));
+    }
+
+    @PalmFunction
+    public String nests(String key) {
+        try {
+            return Palm.call("back.polls", key, String.class);
+        } finally {
+            Palm.call("back.notifies", key + " cleaned", String.class);
+        }
+    }
+
+    @PalmFunction(threads = 2)
+    public String overlaps(String key) {
+        return nests(key);
+    }
+
+    @PalmFunction(timeout = 0.05, retries = 1, backoff = 0.001, retryOn = Throwable.class, threads = 2)
+    public String stalls(String text) {
+        return Palm.call("back.hangs", text, String.class);
+    }
+
+    @PalmFunction
+    public String enqueues(String gateway) {
+        try (PalmClient client = new PalmClient(gateway)) {
+            return client.enqueue("back.echo", "nested").id();
+        }
     }
 
     @PalmFunction
@@ -114,6 +151,11 @@ public class Table implements Lifecycle {
         Duration timeout = Duration.ofSeconds(options.path("timeout").asInt(60));
         return switch (action) {
             case "call" -> client.call(name, payload, String.class);
+            case "abandon" -> {
+                var call = client.callAsync(name, payload, String.class, new Options());
+                client.call("back.awaits", payload + " started", String.class);
+                yield call.cancel(true);
+            }
             case "enqueue" -> client.enqueue(name, payload, taskOptions(options)).id();
             case "state" -> client.task(name).state().name().toLowerCase(Locale.ROOT);
             case "result" -> client.task(name).result(String.class, timeout);

@@ -9,11 +9,22 @@ const fail = (error) => {
   throw error;
 };
 const calls = (route, message) => message.call(route, "", { timeoutMs: route === "back.hangs" ? 200 : undefined });
+const nests = (key, message) => message.call("back.polls", key).finally(() => message.call("back.notifies", `${key} cleaned`));
 const never = () => false;
 
 const functions = {
   raises: text((reason) => fail(new RangeError(reason))),
+  unprintable: () => fail({ toString: () => fail(new Error()) }),
+  throwsObject: () => fail(Object.assign(Object.create(null), { status: 503 })),
+  misjudges: { run: () => fail(new Error("no response")), retries: 1, retryOn: (error) => error.response.status === 503 },
   calls: text(calls),
+  nests: text(nests),
+  overlaps: text(nests, { concurrentCalls: 2 }),
+  stalls: text((value, message) => message.call("back.hangs", value), { timeoutMs: 50, retries: 1, backoffMs: 1, concurrentCalls: 2 }),
+  enqueues: text(async (gateway) => {
+    const client = new PalmClient(gateway);
+    return (await client.enqueue("back.echo", "nested").finally(() => client.close())).id;
+  }),
   wraps: text((route, message) => calls(route, message).catch((cause) => fail(new Error("outer", { cause: new Error("inner", { cause }) })))),
   gathers: text((route, message) => Promise.any([calls(route, message)])),
   *breaks(size) {
@@ -35,6 +46,13 @@ const functions = {
 async function perform(client, action, name, { payload = "", timeout = 60, delay, at, expires, keep, trace, ...options }) {
   if (action === "call") {
     return client.call(name, payload, { returns: "text" });
+  }
+  if (action === "abandon") {
+    const controller = new AbortController();
+    const call = client.call(name, payload, { signal: controller.signal });
+    await client.call("back.awaits", `${payload} started`);
+    controller.abort();
+    return call.then(never, () => true);
   }
   if (action === "enqueue") {
     const times = { delayMs: delay && delay * 1000, at: at && new Date(at * 1000), expiresMs: expires && expires * 1000, keepMs: keep && keep * 1000 };

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
+from functools import cached_property
 
 import palm
 from palm.errors import Overloaded
 
 
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise KeyError
+
+
 class Table(palm.RegisteredServer):
     def raises(self, text: str) -> str:
         raise ValueError(text)
+
+    def unprintable(self, text: str) -> str:
+        raise Unprintable
 
     def calls(self, route: str) -> bytes:
         return self.call(route, b"", timeout=0.2 if route == "back.hangs" else None)
@@ -29,6 +39,25 @@ class Table(palm.RegisteredServer):
             return self.calls(route)
         except palm.PalmError as error:
             raise ExceptionGroup("several", [error]) from None
+
+    def nests(self, key: str) -> bytes:
+        try:
+            return self.call("back.polls", key)
+        finally:
+            self.call("back.notifies", f"{key} cleaned")
+
+    async def overlaps(self, key: str) -> bytes:
+        try:
+            return await self.acall("back.polls", key)
+        finally:
+            await self.acall("back.notifies", f"{key} cleaned")
+
+    @palm.function(timeout=0.05, retries=1, backoff=0.001, retry_on=TimeoutError)
+    async def stalls(self, text: str) -> bytes:
+        return await self.acall("back.hangs", text)
+
+    def enqueues(self, gateway: str) -> str:
+        return self.enqueue("back.echo", "nested").id
 
     def breaks(self, size: int):
         yield from [b"a", b"b" * size, b"c"]
@@ -62,6 +91,25 @@ class Table(palm.RegisteredServer):
 
 
 class Back(palm.RegisteredServer):
+    @cached_property
+    def events(self) -> dict[str, asyncio.Event]:
+        return defaultdict(asyncio.Event)
+
+    async def notifies(self, event: str) -> str:
+        self.events[event].set()
+        return event
+
+    async def awaits(self, event: str) -> str:
+        await self.events[event].wait()
+        return event
+
+    async def polls(self, key: str) -> str:
+        self.events[f"{key} started"].set()
+        while not self.message.cancelled:
+            await asyncio.sleep(0.02)
+        self.events[f"{key} cancelled"].set()
+        return key
+
     async def hangs(self, payload: bytes) -> bytes:
         await asyncio.sleep(3600)
         return payload

@@ -8,9 +8,11 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any, NamedTuple
+from urllib.request import urlopen
 from uuid import uuid4
 
 import pytest
@@ -48,6 +50,7 @@ class Row(NamedTuple):
 failed = partial(Error, "HandlerFailed")
 TABLE = [
     Row("raises", "no such word", failed(True, text="no such word")),
+    Row("unprintable", "", failed(True, text="() failed>")),
     Row("missing", "", Error("NoSuchFunction", True)),
     Row("number", "{", Error("MessageFailed", True, text="cannot read its payload")),
     Row("calls", "back.hangs", failed(False, "WaitTimeout")),
@@ -82,12 +85,20 @@ def check_table(perform: Perform, server: str, now: Callable[[], float]) -> None
         for _ in range(row.calls):
             check(perform("call", f"{server}.{row.function}", payload=row.payload), row.outcome, row)
         assert now() - started_at >= row.min_s, row
+    for function in ("nests", "overlaps"):  # cancelling a call cancels its nested call, but not a later cleanup call
+        key = uuid4().hex
+        assert perform("abandon", f"{server}.{function}", payload=key) is True
+        for event in (f"{key} cancelled", f"{key} cleaned"):
+            check(perform("call", "back.awaits", payload=event), event, function)
 
 
 def in_python(client: Client, action: str, name: str, payload: str = "", timeout: int = 60, **options: Any) -> Any:
     try:
         if action == "call":
             return client.call(name, payload, returns=str)
+        if action == "abandon":
+            with closing(client.stream(name, payload)):
+                return bool(client.call("back.awaits", f"{payload} started"))
         if action == "enqueue":
             options |= {"at": datetime.fromtimestamp(options["at"], UTC)} if "at" in options else {}
             options |= {"trace": bytes.fromhex(options["trace"])} if "trace" in options else {}
@@ -168,6 +179,41 @@ def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: 
     with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
         sim.serve(Back, name="back")
         check_table(partial(in_python, sim.client(timeout=60)), "table", lambda: sim.now)
+
+
+def test_traceback_includes_the_causes_of_an_error(deployment: Deployment, server: str) -> None:
+    with Client(deployment.cluster.endpoint, timeout=60) as client, pytest.raises(HandlerFailed) as caught:
+        client.call(f"{server}.wraps", "back.raises")
+    assert all(text in caught.value.remote_traceback for text in ("outer", "inner", "its own error"))
+
+
+@pytest.mark.parametrize("server", ["node"], indirect=True)
+def test_javascript_reports_any_thrown_value_and_a_broken_retry_on(deployment: Deployment, server: str) -> None:
+    with Client(deployment.cluster.endpoint, timeout=60) as client:
+        check(in_python(client, "call", "node.throwsObject"), failed(True, text="{ status: 503 }"))
+        check(in_python(client, "call", "node.misjudges"), failed(True, text="no response (not retried, because"))
+
+
+def test_server_supports_what_the_manual_says(deployment: Deployment, server: str) -> None:
+    """Checks the rows in which the languages differ, and those that no other test shows."""
+    gateway_url = deployment.urls[1]
+    with Client(deployment.cluster.endpoint, timeout=60, journal=deployment.journal) as client:
+        call = partial(in_python, client, "call")
+        run = client.run(f"numbers-{server}", range(3), f"{server}.number", returns=int)
+        timed_out = call(f"{server}.stalls").text
+        with urlopen(f"{gateway_url.rstrip('/')}/openapi.json") as response:
+            operation = json.load(response)["paths"][f"/call/{server}.number"]
+        observed = {
+            "running tasks and the messages of named jobs": [one.results for one in run.outcomes()] == [[0], [1], [2]],
+            "retrying a call that exceeds its `timeout`": "2 tries" in timed_out,
+            "payloads checked against declared types": isinstance(call(f"{server}.number", "[]"), Error),
+            "types in the gateway's OpenAPI document": '"integer"' in json.dumps(operation["post"]["requestBody"]),
+            "enqueueing from a function": client.task(call(f"{server}.enqueues", gateway_url)).result() == b"nested",
+        }
+    manual = (HERE.parents[1] / "docs/languages.md").read_text()
+    rows = {cells[0]: cells[1:] for cells in (line.strip("| ").split(" | ") for line in manual.splitlines())}
+    assert observed == {row: rows[row][LANGUAGES.index(server)] != "no" for row in observed}
+    assert "longer than its timeout" in timed_out
 
 
 def test_stream_has_every_result_that_precedes_an_error(deployment: Deployment, server: str) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import wraps
 from types import coroutine
 from typing import Any, cast
@@ -88,7 +88,9 @@ class FunctionTracer:
         _report_blocking(RETURN, f"returns {result}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
-        text = f"{type(error).__name__}: {error}".removesuffix(": ").partition("\n")[0][:200]
+        text = type(error).__name__
+        with suppress(Exception):  # an error from the user's __str__ must not replace this one
+            text = f"{text}: {error}".removesuffix(": ").partition("\n")[0][:200]
         execution.line = _raised_at(error) or execution.line
         execution.error_types = tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
         self._timeline.end(execution, "raised", text)

@@ -8,6 +8,7 @@ import java.lang.reflect.UndeclaredThrowableException;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.IdentityHashMap;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
@@ -22,8 +23,14 @@ final class Failure {
 
     static byte[] encode(Throwable error, PalmFunction options) {
         StringWriter trace = new StringWriter();
-        error.printStackTrace(new PrintWriter(trace));
-        String text = error.getMessage() == null ? "" : error.getMessage();
+        String text = "<" + error.getClass().getSimpleName() + " whose getMessage() failed>";
+        try {
+            text = Objects.requireNonNullElse(error.getMessage(), "");
+            error.printStackTrace(new PrintWriter(trace));
+        } catch (RuntimeException | StackOverflowError unprintable) { // ending the process would run the function again
+            trace.append(error.getClass().getName());
+            Arrays.stream(error.getStackTrace()).forEach(frame -> trace.append("\n\tat " + frame));
+        }
         boolean mayRetry = !(error instanceof BadPayload) && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
         Writer failure = new Writer();
 
