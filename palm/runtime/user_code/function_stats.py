@@ -85,14 +85,12 @@ class FunctionStats:
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:
-            count -= statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            self.total_latency_ns += latency_ns * statuses.count(Status.BUSY)  # these have run, and will be retried
             failures = payloads if Status.FAILED in statuses else ()
             stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in failures)
-            count, self.failed = (
-                count - stored,
-                self.failed - stored,
-            )  # as will these tasks, which count as failed below
+            retried = statuses.count(Status.BUSY) + stored  # these have run, and will run again
+            count -= statuses.count(Status.CANCELLED) + retried
+            self.total_latency_ns += latency_ns * retried
+            self.failed -= stored  # a task's retry has the status FAILED, which is counted below
             for status in _FAILURES:
                 if failed := statuses.count(status):
                     self.failed += failed
