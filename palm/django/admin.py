@@ -72,7 +72,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             filters, chosen["backend"] = {"backend": list(journals), **filters}, backend.alias
         context |= {
             "title": "Tasks",
-            "cl": {  # what Django's template needs of a `ChangeList`
+            "cl": {  # the attributes of `ChangeList` that Django's template reads
                 "opts": self.opts,
                 "has_filters": True,
                 "filter_specs": [_Filter(key, values, chosen) for key, values in filters.items()],

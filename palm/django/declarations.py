@@ -115,12 +115,11 @@ def run_options(task: Any, default_timeout: Duration | None) -> Options:
 
     def placeholder() -> None: ...
 
-    placeholder.__name__ = "" if task is None else task.module_path  # for the error messages
+    label = placeholder.__name__ = "" if task is None else task.module_path  # error messages name the function
     options = options_of(function(process=True, **given)(placeholder))
     if not options.retries:  # the task may still ask for a retry
         options = replace(options, retries=MAX_RETRIES, retry_on=(Retry,))
     is_shared = options.timeout_ns is None
-    label = "" if task is None else f"task {task.module_path}"
     return replace(options, shares_process=is_shared, runs_to_completion=is_shared, label=label)
 
 

@@ -12,6 +12,7 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
 from palm.runtime.client.survey import BROKEN_STATES, HEALTHY_STATES
+from palm.tasks.names import is_dotted_name
 from palm.tasks.table import Backlog
 from palm.wire.client_record import RouteCounts
 
@@ -141,9 +142,8 @@ def _histogram(functions: Mapping[str, FunctionCounts]) -> Iterator[str]:
 
 
 def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:
-    routes = {
-        f"{server}.{name}": RouteCounts() for server, name in totals.activity.by_function if name
-    } | totals.routes()
+    functions = [key for key in totals.activity.by_function if key[1] and not is_dotted_name(key[1])]
+    routes = {f"{server}.{name}": RouteCounts() for server, name in functions} | totals.routes()
     counts = {_route_labels(route): routes[route] for route in sorted(routes)}
     for field, (name, help_text) in ROUTE_METRICS.items():
         yield from _family(

@@ -1,4 +1,4 @@
-"""What a dispatcher does differently for a Django worker, whose one function stands for many tasks.
+"""Dispatching for a Django worker, whose one function runs many different tasks.
 
 The tasks of a queue form one lane, and start in order whatever their names. A name that is paused or has used up its
 rate is skipped, at a cost that does not depend on how many of its tasks wait.
@@ -38,7 +38,7 @@ _OF_LANE = "FROM palm_tasks WHERE namespace = ? AND server = ? AND queue = ? AND
 
 
 class DjangoProject(NamedTuple):
-    """What a Django worker's function tells its dispatcher, in its attribute `_palm_project`.
+    """The settings and callbacks that a dispatcher reads from the attribute `_palm_project` of a worker's function.
 
     Attributes:
         options_for: The function's `Options.for_payload`. The `label` is empty for a task that cannot be imported.

@@ -17,6 +17,7 @@ from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
 from palm.testing import Simulation
+from tests.gateway.test_metrics_under_faults import scrape_repeatedly, total
 
 STARTS: list[tuple[float, str, str]] = []
 """The time, name and id of each start."""
@@ -24,11 +25,13 @@ KILLED: list[str] = []
 DEPLOYED: dict[str, str] = {}
 """The schedules of the workers that start next: the name of the task that each enqueues every second."""
 
-SHARED = Options(process=True, shares_process=True, runs_to_completion=True, label="task")
+SHARED = Options(process=True, shares_process=True, runs_to_completion=True)
 OPTIONS = {
     "shop.limited": replace(SHARED, rate=4.0),
     "shop.once": replace(SHARED, at_most_once=True),
     "shop.late": replace(SHARED, retries=6),
+    "shop.flaky": replace(SHARED, retries=2),
+    "shop.hung": Options(process=True, timeout_ns=500_000_000),
 }
 
 
@@ -37,7 +40,8 @@ class TaskNotDeployed(palm.Retry):
 
 
 def options_for(payload: bytes) -> Options:
-    return OPTIONS.get(json.loads(payload)["task"], SHARED)
+    name = json.loads(payload)["task"]
+    return replace(OPTIONS.get(name, SHARED), label=name)
 
 
 def worker() -> palm.RegisteredServer:
@@ -45,7 +49,9 @@ def worker() -> palm.RegisteredServer:
         def run(self, payload: bytes) -> None:
             name = json.loads(payload)["task"]
             STARTS.append((time.time(), name, self.message.id))
-            time.sleep(0.01)
+            time.sleep(5 if name == "shop.hung" else 0.01)
+            if name == "shop.flaky":
+                raise ConnectionError
             if name == "shop.once":
                 os._exit(1)
             if name == "shop.late":
@@ -107,6 +113,32 @@ def test_paused_and_limited_names_hold_up_no_other_and_the_rest_start_in_order(s
         table.resume("shop.paused")
         sim.run(1)
         assert len(STARTS) == 60
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_function_metrics_count_and_time_each_task_under_its_dotted_name(seed: int) -> None:
+    long_name = "shop." + "x" * 295
+    each = {  # failures, retries and seconds of one task
+        "shop.a": (0, 0, 0.01),
+        long_name: (0, 0, 0.01),
+        "shop.flaky": (1, 2, 0.03),
+        "shop.hung": (1, 0, 0.5),
+    }
+    names = [*each, *random.Random(seed).choices(list(each), k=12)]
+    with Simulation(seed=seed) as sim:
+        sim.serve(worker, name="django", functions=["run"], instances=1 + seed)
+        scrapes, client = scrape_repeatedly(sim), sim.client()
+        sim.run(3)
+        enqueue(client, names[:10])
+        list(client.map(list(map(payload, names[10:])), "django.run", errors="skip"))  # several in one batch
+        sim.run(15)
+    for name, (failures, retries, seconds) in (each | {"run": (0, 0, 0)}).items():
+        expected = {"messages_total": 1, "message_seconds_count": 1, "messages_in_flight": 0}
+        expected |= {"messages_failed_total": failures, "messages_retried_total": retries}
+        for metric, value in (expected | {"function_seconds_total": seconds}).items():
+            counted = total(scrapes[-1], f"palm_{metric}", function=name)
+            assert counted == pytest.approx(value * names.count(name), rel=0.05), (name, metric)
+    assert not any('route="django.shop' in series for series in scrapes[-1])
 
 
 def test_finished_tasks_of_release_0_4_get_their_names() -> None:

@@ -24,7 +24,7 @@ from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
-from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
+from palm.runtime.user_code.queues.invocation import Invocation, LabelledInvocation, OwnInvocation
 from palm.runtime.user_code.queues.retries import Retries
 from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.runner import Raised
@@ -113,20 +113,20 @@ class ChildQueue:
         """
 
     def submit(self, effect: Invoke) -> None:
-        invocation = Invocation(effect, self.outcomes)
-        self.reporter.add(self.name, invocation)
         if (for_payload := self._options.for_payload) is None:
+            self.reporter.add(self.name, invocation := Invocation(effect, self.outcomes))
             self._enqueue(invocation)
         else:
-            done = partial(self._enqueue_each, invocation, deque(range(invocation.unfinished)))
-            self._executor.execute(self.name, for_payload, effect.batch.payloads, done)
+            self.reporter.add(self.name, labelled := LabelledInvocation(effect, self.outcomes))
+            self._executor.execute(self.name, for_payload, effect.batch.payloads, partial(self._enqueue_each, labelled))
 
-    def _enqueue_each(self, invocation: Invocation, indices: deque[int], found: list[Options]) -> None:
-        """Queue the next messages of `indices`, each with its own options."""
-        for options in found:
+    def _enqueue_each(self, invocation: LabelledInvocation, found: list[Options]) -> None:
+        """Queue the batch's next messages, each with its own options."""
+        for index, options in enumerate(found, len(invocation.labels)):
+            stats = self.reporter.label_next(self.name, invocation, options.label)
             if options not in self._retries:
-                self._retries[options] = Retries(self.host, self.name, options, self.reporter.stats_of[self.name])
-            self._queue.append(MessageGroup(invocation, [indices.popleft()], options, invocation.effect.batch.tries))
+                self._retries[options] = Retries(self.host, self.name, options, stats)
+            self._queue.append(MessageGroup(invocation, [index], options, invocation.effect.batch.tries))
         self.pump()
 
     def submit_own(self, effect: Invoke, done: Callable[[list[Any]], None]) -> OwnInvocation:
@@ -347,7 +347,7 @@ class ChildBatch:
                 queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(index), self.options.label)
                 for index in group.indices
             ]
-            queue.reporter.stats_of[name].run_time_ns += timeout_ns * len(failures)
+            queue.reporter.stats_of[self.options.label or name].run_time_ns += timeout_ns * len(failures)
             if self.options.retries_timeouts:
                 self._timed_out.append((group, [Raised(failure) for failure in failures]))
             else:
@@ -370,7 +370,7 @@ class ChildBatch:
         queue, first = self._queue, 0
         queue.adjust_batch_size(calls, took_ns)
         if calls:
-            queue.reporter.stats_of[queue.name].run_time_ns += took_ns * len(outcomes) // calls
+            queue.reporter.stats_of[self.options.label or queue.name].run_time_ns += took_ns * len(outcomes) // calls
         for group in self._pop_unfinished(len(outcomes)):
             end = first + len(group.indices)
             self._report(group, outcomes[first:end])

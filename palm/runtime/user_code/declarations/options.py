@@ -57,7 +57,9 @@ class Options:
     one message. They replace the function's own, except for `concurrency`. It may block, but must not raise.
     """
     label: str = ""
-    """The name of the function that these options belong to, if they come from `for_payload`."""
+    """The dotted name of the task that these options belong to, if they come from `for_payload`. Statistics and the
+    message of a timeout use it instead of the function's name.
+    """
     callers: tuple[str, ...] | None = None
     """The names of the servers and clients that may call the function in a secure cluster, or None to allow every
     member of the cluster.

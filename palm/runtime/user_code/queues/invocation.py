@@ -86,6 +86,17 @@ class Invocation:
         return work is not None and work.take_interrupt()
 
 
+class LabelledInvocation(Invocation):
+    """A batch for a function with `Options.for_payload`, whose messages are counted under their own labels."""
+
+    __slots__ = ("labels",)
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
+        super().__init__(effect, outcomes)
+        self.labels: list[str] = []
+        """The `Options.label` of each message whose options are known."""
+
+
 class OwnInvocation(Invocation):
     """A batch of function calls that PALM makes for its own purposes, such as the steps of a reduction. The `done`
     callback receives the outcomes once all the calls have finished.

@@ -13,7 +13,7 @@ from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, sel
 from palm.ports.host import Host
 from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.function_stats import FunctionStats
-from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
+from palm.runtime.user_code.queues.invocation import Invocation, LabelledInvocation, OwnInvocation
 from palm.runtime.user_code.results.outcomes import Lost
 
 OverdueCallback = Callable[[Invoke, Sequence[int], bool], None]
@@ -48,6 +48,14 @@ class Reporter:
     def add(self, name: str, invocation: Invocation) -> None:
         self.stats_of[name].in_flight += invocation.unfinished
         self.open.setdefault(invocation.effect.batch.header.job, {})[invocation] = None
+
+    def label_next(self, name: str, invocation: LabelledInvocation, label: str) -> FunctionStats:
+        """Count the batch's next message under `label`, unless that is empty. Returns the message's statistics."""
+        invocation.labels.append(label)
+        stats = self.stats_of.setdefault(label or name, FunctionStats())
+        self.stats_of[name].in_flight -= 1
+        stats.in_flight += 1
+        return stats
 
     def finish(self, invocation: Invocation, first: int, outcomes: list[Any]) -> None:
         """Report the outcomes of consecutive messages now, starting at index `first`."""
@@ -98,12 +106,17 @@ class Reporter:
                 invocation.ended(indices, outcomes)
                 continue
             effect = invocation.effect
+            if isinstance(invocation, LabelledInvocation):
+                for index, outcome in zip(indices, outcomes, strict=True):
+                    event = finished(effect, [effect.batch.sequences[index]], [outcome])
+                    events.append(self._record(invocation, event, 1, invocation.labels[index]))
+                continue
             event = finished(effect, select_items(effect.batch.sequences, indices), outcomes)
             events.append(self._record(invocation, event, len(outcomes)))
         if events:
             self._post(*events)
 
-    def _record(self, invocation: Invocation, event: Finished, count: int) -> Finished:
+    def _record(self, invocation: Invocation, event: Finished, count: int, label: str = "") -> Finished:
         effect = invocation.effect
         header = effect.batch.header
         invocation.unfinished -= count
@@ -114,7 +127,7 @@ class Reporter:
                 del self.open[header.job]
         now = self._host.now()
         latency_ns = now - invocation.started_at + effect.queued
-        self.stats_of[method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
+        self.stats_of[label or method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
         if invocation.stream is not None and isinstance(failure := event.payloads[0], Failure):
             event.payloads[0] = invocation.stream.add_to(failure)
         return event
