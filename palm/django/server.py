@@ -72,20 +72,21 @@ def _in_transaction(ignored: list[Any]) -> Iterator[Any]:
         if connection not in ignored and (
             connection.in_atomic_block
             or getattr(connection.connection, "in_transaction", False)  # SQLite
-            or _postgres_status(connection) in (_POSTGRES_IN_TRANSACTION, _POSTGRES_IN_FAILED_TRANSACTION)
+            or postgres_status(connection) in (_POSTGRES_IN_TRANSACTION, _POSTGRES_IN_FAILED_TRANSACTION)
         ):
             yield connection
 
 
 def _may_have_written(connection: Any) -> bool:
     """Return False for a transaction that has only read, as psycopg begins for any query when autocommit is off."""
-    if connection.in_atomic_block or _postgres_status(connection) != _POSTGRES_IN_TRANSACTION:
+    if connection.in_atomic_block or postgres_status(connection) != _POSTGRES_IN_TRANSACTION:
         return True
     with connection.cursor() as cursor:
         cursor.execute("SELECT txid_current_if_assigned()")
         return cursor.fetchone()[0] is not None
 
 
-def _postgres_status(connection: Any) -> int | None:
+def postgres_status(connection: Any) -> int | None:
+    """Return libpq's transaction status, or None unless this is an open connection to PostgreSQL."""
     is_open = connection.vendor == "postgresql" and connection.connection is not None
     return connection.connection.info.transaction_status if is_open else None

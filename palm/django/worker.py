@@ -10,6 +10,7 @@ import json
 import logging
 import time
 import traceback
+from contextlib import nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -30,6 +31,7 @@ from palm.django.results import (
     update,
 )
 from palm.django.server import Server, forbid_open_transactions
+from palm.django.statements import abort_statements_if_killed
 from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JobCancelled, JournalError, Retry, did_you_mean
 from palm.runtime.user_code.declarations.options import Options, set_options
@@ -96,8 +98,10 @@ def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
             try:
                 stored = _read_current_task(self)
                 result = stored_result(stored, _decode(payload, stored, backend))
-                options, tries = options_for(payload), self.message.tries
-                return _execute(result, type(backend), (Retry, *options.retry_on) if tries <= options.retries else ())
+                options = options_for(payload)
+                can_retry = self.message.tries <= options.retries
+                with nullcontext() if options.timeout_ns is None else abort_statements_if_killed():
+                    return _execute(result, type(backend), (Retry, *options.retry_on) if can_retry else ())
             except KeyboardInterrupt as error:
                 replacement = TaskInterrupted("the task raised KeyboardInterrupt")
                 note_class(replacement, error)

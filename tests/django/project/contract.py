@@ -266,6 +266,22 @@ def test_timeout_kills_the_process_of_its_task_but_not_the_shared_one(worker, tm
     until(lambda: f"id={result.id} path=jobs.wait_briefly state=FAILED" in worker.read_text())  # from `task_finished`
 
 
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite runs statements in the task's process")
+@pytest.mark.parametrize("how", ["thread", "no autocommit"])
+def test_killing_a_task_aborts_its_running_statement(worker, client, how):
+    """Cancelling kills the process as a timeout does, but only once the statement is known to be running."""
+    waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_lock(1)")
+        try:
+            result = jobs.execute.enqueue("SELECT pg_advisory_xact_lock(1)", how)
+            until(lambda: cursor.execute(waiting).fetchone())
+            client.task(result.id).cancel()
+            until(lambda: cursor.execute(waiting).fetchone() is None)
+        finally:
+            cursor.execute("SELECT pg_advisory_unlock(1)")
+
+
 def test_rate_and_pause_apply_to_one_name(worker, client):
     (table := client._palm_tasks.table).pause("jobs.describe")
     with transaction.atomic():

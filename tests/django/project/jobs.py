@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from django.core.cache import cache
@@ -146,6 +147,21 @@ def wait(path):
 @palm.django.task(timeout=2)
 def wait_briefly(path):
     return wait_for(path)
+
+
+@palm.django.task(timeout=600)
+def execute(sql, how):
+    def run():
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+
+    if how == "no autocommit":
+        connection.close()
+        connection.settings_dict["AUTOCOMMIT"] = False
+    if how == "thread":
+        ThreadPoolExecutor().submit(run).result()
+    else:
+        run()
 
 
 @palm.django.task(timeout=None)

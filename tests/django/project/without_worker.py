@@ -20,6 +20,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 import palm.django
+from palm.django import statements
 from palm.django.backend import palm_backends, queues_of, schedules_of
 from palm.django.connections import journal_url
 from palm.django.listing import STATE_OF, read_page
@@ -200,6 +201,20 @@ def test_function_never_gets_a_dropped_connection_from_the_pool(monkeypatch):
             assert pooled.execute("SELECT 1").fetchall() == [(1,)]
     finally:
         connections["pooled"].close_pool()
+
+
+@on_postgres
+@pytest.mark.parametrize("autocommit", [True, False])
+@pytest.mark.parametrize(("interval", "shown"), [(10, "10ms"), (-1, "0")])  # the server rejects -1, as Windows does 10
+def test_open_connection_gets_the_disconnect_check_and_stays_usable(autocommit, interval, shown, monkeypatch):
+    monkeypatch.setattr(statements, "DISCONNECT_CHECK_MS", interval)
+    monkeypatch.setitem(connections.settings, "own", connection.settings_dict | {"AUTOCOMMIT": autocommit})
+    with closing(own := connections["own"]):
+        own.connect()
+        with statements.abort_statements_if_killed():
+            own.rollback()
+            assert own.connection.execute("SHOW client_connection_check_interval").fetchall() == [(shown,)]
+    del connections["own"]
 
 
 # -- the admin --------------------------------------------------------------------------------------------------------
