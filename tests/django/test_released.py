@@ -1,0 +1,115 @@
+"""Web processes and workers of release 0.4.0 share a project's journal with current ones, as during a deploy."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+import palm
+from tests.released.test_together import RELEASES, released
+from tests.support.cluster import wait_until
+
+__all__ = ["released"]  # a fixture
+
+pytest.importorskip("django_tasks")
+
+SETTINGS = """
+INSTALLED_APPS = ["django_tasks", "palm.django"]
+DATABASES = {{"default": {database!r}}}
+TASKS = {{"default": {{"BACKEND": "palm.django.Backend"}}}}
+"""
+JOBS = """
+import os, time
+from django_tasks import task
+
+@task(takes_context=True)
+def work(context, gate=None):
+    with open("runs", "a") as runs:
+        print(context.task_result.id, file=runs)
+    while gate and not os.path.exists(gate):
+        time.sleep(0.02)
+    return os.environ["RELEASE"]
+"""
+
+
+class Release:
+    """Runs the management commands of the project in `folder` with the PALM in `source`."""
+
+    def __init__(self, name: str, source: Path, folder: Path) -> None:
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PALM_")}
+        variables |= {"RELEASE": name, "PYTHONPATH": str(source), "DJANGO_SETTINGS_MODULE": "settings"}
+        self._options = {"cwd": folder, "env": variables}
+        assert self.evaluate("palm.__file__") == str(source / "palm/__init__.py")
+
+    def run(self, *arguments: str) -> bytes:
+        return subprocess.check_output([sys.executable, "manage.py", *arguments], **self._options)
+
+    def evaluate(self, expression: str):
+        code = f"import json, palm; from jobs import work; print(json.dumps({expression}))"
+        return json.loads(self.run("shell", "--verbosity=0", "--command", code))
+
+    def start_worker(self, stack: ExitStack) -> subprocess.Popen:
+        worker = stack.enter_context(subprocess.Popen([sys.executable, "manage.py", "palm_worker"], **self._options))
+        stack.callback(worker.terminate)
+        return worker
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, released: str, tmp_path: Path, request):
+    (folder := tmp_path / "shop").mkdir()
+    database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": (journal := str(folder / "shop.db"))}
+    if vendor == "postgresql":
+        url = urlsplit(journal := request.getfixturevalue("postgres_url"))
+        database |= {"NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port, "USER": url.username}
+    (folder / "settings.py").write_text(SETTINGS.format(database=database))
+    (folder / "jobs.py").write_text(JOBS)
+    (folder / "manage.py").write_text((Path(__file__).parent / "project/manage.py").read_text())
+    old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)
+
+    def runs() -> list[str]:
+        return (folder / "runs").read_text().split() if (folder / "runs").exists() else []
+
+    def value_of(id: str) -> str:
+        return json.loads(client.task(id).result())
+
+    def enqueue_from_both() -> list[str]:
+        keyed = "[work.using(key='account-7').enqueue().id for _ in range(2)]"
+        return [old.evaluate("work.enqueue().id"), *new.evaluate(keyed)]
+
+    old.run("migrate")
+    with ExitStack() as stack:
+        old_worker = old.start_worker(stack)
+        during_migration = old.evaluate("work.enqueue('gate').id")
+        wait_until(lambda: bool(runs()), 60, lambda: "the old worker has not started the task")
+        new.run("migrate")
+        client = stack.enter_context(closing(palm.Client(journal=journal)))
+        (folder / "gate").touch()
+        before = [during_migration, *enqueue_from_both()]
+        assert [value_of(id) for id in before] == ["old"] * 4
+
+        held = new.evaluate("work.enqueue('second gate').id")
+        wait_until(lambda: held in runs(), 60, lambda: "the old worker has not started the task")
+        new.start_worker(stack)
+        during = [held, *enqueue_from_both()]
+        wait_until(lambda: len(runs()) > 5, 60, lambda: "the new worker has run nothing beside the old one")
+        old_worker.terminate()
+        (folder / "second gate").touch()
+        assert old_worker.wait() == 0 and value_of(held) == "old"
+
+        after = enqueue_from_both()
+        assert [value_of(id) for id in after] == ["new"] * 3
+        ids = before + during + after
+        values = [[value_of(id), 1] for id in ids]
+        assert sorted(runs()) == sorted(ids)
+        read = f"[(result.return_value, result.attempts) for result in map(work.get_result, {ids})]"
+        assert old.evaluate(read) == new.evaluate(read) == values
+        wait_until(lambda: {task.name for task in client.tasks()} == {"jobs.work"}, 60, lambda: str(client.tasks()))
