@@ -100,6 +100,8 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
     # The history has only an excerpt of the final error.
     errors = [one.error for one in tries if one.at != info.finished_at] + [info.error] * (info.state == "failed")
     current = [stored.dispatcher] * (info.state == "running")
+    # The history has no entry for a try that a worker's shutdown has interrupted.
+    interrupted = [""] * (info.attempts - len(info.tries) - len(current))
     result = new_result(info.id, call, info.enqueued_at)
     update(
         result,
@@ -108,7 +110,7 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
         last_attempted_at=to_datetime(info.started_at),
         finished_at=to_datetime(info.finished_at),
         errors=[task_error(error) for error in errors if error],
-        worker_ids=[one.instance for one in tries] + current,
+        worker_ids=interrupted + [one.instance for one in tries] + current,
         _return_value=json.loads(stored.results[0]) if stored.results else None,
     )
     return result

@@ -28,6 +28,7 @@ from palm.tasks.records import (
     TaskTry,
     decode_error,
     decode_tries,
+    encode_try,
     function_pattern,
     key_text,
     parse_queue,
@@ -206,12 +207,17 @@ class TaskTable:
             # The update locks the rows, so that none of them finishes or starts in the meantime.
             rows = tx.for_tasks(
                 f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
-                "RETURNING number, id, server, state, is_watched",
+                "RETURNING number, id, server, state, dispatcher, started_at, is_watched",
                 numbers,
             )
             rows = [row for row in rows if row[3] in states or row[3] not in STATES]
-            tx.fail({number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows})
-            for server in sorted({server for _, _, server, state, _ in rows if state == "running"}):
+            errors = {number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows}
+            tx.fail(errors)
+            running = [row for row in rows if row[3] == "running"]
+            for number, _, _, _, dispatcher, started_at, _ in running:
+                entry = encode_try(tx.now, dispatcher, errors[number], started_at)
+                tx.raw.defer("UPDATE palm_tasks SET history = history || ? WHERE number = ?", [entry, number])
+            for server in sorted({row[2] for row in running}):
                 tx.notify(server, CANCELLED)
         self._settle([number for number, *_, is_watched in rows if is_watched])
         return len(rows)

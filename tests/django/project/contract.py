@@ -149,6 +149,11 @@ def test_crashes_and_restarts_lose_no_task(tmp_path):
         registry = re.search(r"registry (\S+),", log.read_text())[1]
         subprocess.run([sys.executable, "-m", "palm", "restart", "django", "--etcd", registry], check=True)
         assert finished(jobs.describe.enqueue()).worker_ids != before
+    with running_worker(log, "--queue-name", "default", "--drain", "0.1"):
+        interrupted = jobs.hang_once.enqueue(str(pid := tmp_path / "interrupted"))
+        until(pid.exists)
+    with running_worker(log, "--queue-name", "default"):
+        assert finished(interrupted).return_value == interrupted.attempts == 2
 
 
 def test_neighbours_run_once_beside_timeouts_cancellations_and_a_held_gil_and_outlast_crashes(client, tmp_path):
@@ -339,10 +344,22 @@ def test_worker_runs_only_its_queues(worker):
     assert jobs.echo.get_result(mail.id).task.queue_name == "bulk mail"
 
 
+def test_cancelled_try_is_an_attempt_also_after_a_replay(worker, client, tmp_path):
+    result = jobs.wait.enqueue(str(go := tmp_path / "go"))
+    until(lambda: runs(go))
+    running = jobs.wait.get_result(result.id)
+    client.task(result.id).cancel()
+    go.touch()
+    assert (finished(result).attempts, result.worker_ids) == (1, running.worker_ids)
+    client.task(result.id).replay()
+    assert (finished(result).status, result.attempts, result.started_at) == ("SUCCESSFUL", 2, running.started_at)
+    assert [error.exception_class for error in result.errors] == [palm.JobCancelled]
+
+
 def test_cancelled_task_has_failed_and_a_schedule_runs_a_task(worker, client):
     result = jobs.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
     client.task(result.id).cancel()
-    assert finished(result).errors[0].exception_class is palm.JobCancelled
+    assert finished(result).errors[0].exception_class is palm.JobCancelled and result.attempts == 0
     schedule = client.every("* * * * * *", "django.run", {"task": "jobs.echo", "args": [7]}, name="echo")
     until(lambda: client.schedules() != [schedule])
     client.unschedule("echo")
