@@ -11,6 +11,7 @@ from logging import LogRecord
 from typing import Any, Callable, NamedTuple, Protocol, Sequence
 
 from palm.core.message import Batch, Header, Peer, select_messages
+from palm.errors import BadRequest
 
 
 class ChildMessages(NamedTuple):
@@ -145,3 +146,7 @@ class Child(Protocol):
 
 
 StartChild = Callable[[ChildConfig, Parent], Child]
+
+
+class LoadFailed(BadRequest):
+    """The user's program failed while it was loading, which a restart may cure."""

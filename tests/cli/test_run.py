@@ -335,6 +335,11 @@ def test_file_that_may_load_later_gives_a_code_that_is_restarted(tmp_path: Path,
     assert palm("run", str(tmp_path / "server.py"), "--etcd", "127.0.0.1:1").returncode == code
 
 
+@pytest.mark.parametrize(("program", "code"), [("false", 1), ("sh -c 'kill -9 $$'", 1), ("true", 2), ("nothing", 2)])
+def test_external_program_that_may_start_later_gives_a_code_that_is_restarted(program: str, code: int) -> None:
+    assert palm("run", f"exec:{program}", "--etcd", "127.0.0.1:1").returncode == code
+
+
 def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
     """A restart would not help. A constructor that raises is retried, because its dependencies may become available."""
     path = tmp_path / "server.py"

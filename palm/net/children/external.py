@@ -23,7 +23,7 @@ from palm.net.children.process import describe_exit
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
-from palm.ports.child import ChildConfig, ChildMessages, Parent
+from palm.ports.child import ChildConfig, ChildMessages, LoadFailed, Parent
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
@@ -92,7 +92,7 @@ def start_worker(
     command: Sequence[str], environment: Mapping[str, str], start: StartProcess = start_process
 ) -> StartedWorker:
     """Start a worker program and read its list of functions. Raises BadRequest if the program does not define a
-    server.
+    server, and its subclass LoadFailed if another attempt may succeed.
     """
     with ExitStack() as opened:
         try:
@@ -129,7 +129,8 @@ def _receive_description(
             control_socket, _ = listener.accept()
         except TimeoutError:
             if code is not None:
-                raise BadRequest(
+                # Java and Node exit with 1 for every uncaught error, so only a clean exit is certain to repeat.
+                raise (LoadFailed if code else BadRequest)(
                     f"{name} {describe_exit(code)} before it listed its functions "
                     f"(a worker process connects to ${SOCKET_VARIABLE})"
                 ) from None
@@ -142,12 +143,12 @@ def _receive_description(
                 for message in worker.decode_messages(buffer):
                     if isinstance(message, ServerDescription):
                         return message, control_socket
-                    if isinstance(message, StartFailure):
-                        raise BadRequest(f"{name} has no server: {message.reason}")
+                    if isinstance(message, StartFailure):  # as when a constructor cannot reach its database
+                        raise LoadFailed(f"{name} has no server: {message.reason}")
         except TimeoutError:
-            raise BadRequest(f"{name} did not list its functions within {START_TIMEOUT_S:g} s") from None
-        raise BadRequest(f"{name} closed its socket before it listed its functions")
-    raise BadRequest(f"{name} did not connect to ${SOCKET_VARIABLE} within {START_TIMEOUT_S:g} s")
+            raise LoadFailed(f"{name} did not list its functions within {START_TIMEOUT_S:g} s") from None
+        raise LoadFailed(f"{name} closed its socket before it listed its functions")
+    raise LoadFailed(f"{name} did not connect to ${SOCKET_VARIABLE} within {START_TIMEOUT_S:g} s")
 
 
 def create_connection(started: StartedWorker | None) -> ChildConnection:
