@@ -13,7 +13,7 @@ from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.runtime.client.route_text import route_text
 from palm.tasks.records import TaskInfo
 from palm.tasks.schedules import Schedule, Schedules, missing_functions_of
-from palm.tasks.table import Backlog, ErrorGroup, OverdueTask, TaskTable, is_missing
+from palm.tasks.table import Backlog, ErrorGroup, Holder, TaskTable, is_missing
 
 MAX_TASKS = 50
 MAX_TRIES = 5
@@ -42,7 +42,7 @@ class JournalView(NamedTuple):
     paused: Sequence[str] = ()
     functions: Mapping[str, Collection[str]] = {}
     by_name: Sequence[tuple[str, Backlog]] = ()
-    overdue: Sequence[OverdueTask] = ()
+    holders: Sequence[Holder] = ()
     error: str = ""
     last_failures: Mapping[str, float] | None = None
     """When a task of each server last failed, in Unix time. It is None until the journal has been read."""
@@ -106,7 +106,7 @@ class JournalWatch:
                     table.paused(),
                     table.functions(),
                     table.backlogs_by_name(),
-                    table.overdue(),
+                    table.holders(),
                     last_failures=self._last_failures(),
                 )
                 self._failures = failures

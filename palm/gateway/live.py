@@ -131,6 +131,7 @@ def _instance(status: InstanceStatus) -> dict[str, Any]:
         "pid": instance.pid,
         "state": status.state,
         "broken": status.is_broken,
+        "down": not status.takes_messages,
         "role": instance.role,
         "detail": status.detail,
         "in_flight": None if pong is None else pong.in_flight,

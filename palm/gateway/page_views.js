@@ -35,13 +35,13 @@ function problemsView({problems, problem_count: total, instances}) {
 }
 
 function figuresView({instances, functions, missing, waiting}) {
-  const servers = new Set(instances.map(instance => instance.server)).size, broken = instances.filter(instance => instance.broken).length;
+  const servers = new Set(instances.map(instance => instance.server)).size, down = instances.filter(instance => instance.down).length;
   const errors = sum(functions.map(stats => stats.errors));
   const figure = (name, text, isBad) => h("div", h("dt", name), h(isBad ? "dd.bad" : "dd", text));
   const share = (good, bad) => bad ? `${number(good)} of ${number(good + bad)}` : number(good);
   return [
     figure("servers", share(servers, missing.length), missing.length),
-    figure("instances", share(instances.length - broken, broken), broken),
+    figure("instances", share(instances.length - down, down), instances.some(instance => instance.broken)),
     figure("messages/s", rate(sum(functions.map(stats => stats.rate)))),
     figure("errors/s", rate(errors), errors),
     figure("in flight", number(sum(instances.map(instance => instance.in_flight)))),

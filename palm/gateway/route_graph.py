@@ -29,9 +29,14 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     routes = list(dict.fromkeys([*(running.job.route for running in jobs), *totals.recent_routes(IN_USE_S)]))
     routes = [route for route in routes[:MAX_ROUTES] if stages_in(route)]
     rates = {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
-    instances = Counter(status.instance.server for status in observation.instances if not status.is_broken)
     backlog = observation.backlog()
     stages = list(dict.fromkeys(stage for route in routes for stage in stages_in(route)))
+    instances = Counter(
+        stage
+        for status in observation.instances
+        for stage in stages
+        if stage.server == status.instance.server and status.can_run(stage.function)
+    )
     edges = {edge: "results" for route in routes for edge in edges_in(route) if edge[0] != edge[1]}
     named = {str(stage): stage for stage in stages}
     for record in (view.record for view in observation.clients.values()):
@@ -50,7 +55,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
         {
             "id": str(stage),
             "column": columns[stage],
-            "instances": instances[stage.server],
+            "instances": instances[stage],
             "backlog": _backlog_of(stage, stages, jobs, backlog),
             "retrying": stage in retrying,
             "bottleneck": stage in bottlenecks,
@@ -61,7 +66,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
 
 
 def _bottleneck(
-    stages: list[Stage], rates: Mapping[Stage, FunctionRate], instances: Counter[str], backlog: Mapping[str, int]
+    stages: list[Stage], rates: Mapping[Stage, FunctionRate], instances: Counter[Stage], backlog: Mapping[str, int]
 ) -> Stage | None:
     """Return the route's stage with the longest queue. If messages are waiting only in clients, return the stage whose
     instances are the busiest.
@@ -69,13 +74,13 @@ def _bottleneck(
     Returns None if no message is waiting. Also returns None if a server has no instance, because the graph already
     highlights that problem.
     """
-    if not all(instances[stage.server] for stage in stages):
+    if not all(instances[stage] for stage in stages):
         return None
     longest_queue = max(stages, key=lambda stage: _queued(rates.get(stage)))
     if _queued(rates.get(longest_queue)) >= MIN_QUEUE_LENGTH:
         return longest_queue
-    busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage.server])
-    is_saturated = _running(rates.get(busiest)) / instances[busiest.server] >= 0.8
+    busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage])
+    is_saturated = _running(rates.get(busiest)) / instances[busiest] >= 0.8
     return busiest if is_saturated and backlog.get(busiest.server) else None
 
 

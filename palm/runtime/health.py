@@ -58,6 +58,11 @@ class InstanceHealth:
             ]
         )
 
+    @property
+    def unavailable(self) -> frozenset[str]:
+        """The functions for which the instance takes no messages."""
+        return frozenset().union(*(problem.functions for problem in self._problems.values()))
+
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
         """Record that `functions` are unavailable because of `cause`, such as a failing health check. An empty `reason`
         marks the functions as available again.
@@ -68,11 +73,7 @@ class InstanceHealth:
         else:
             self._problems.pop(cause, None)
         if self._problems.get(cause) != previous:
-            self._post(
-                FunctionsUnavailable(
-                    frozenset().union(*(problem.functions for problem in self._problems.values())), self.reason
-                )
-            )
+            self._post(FunctionsUnavailable(self.unavailable, self.reason))
             self._notify()
 
     def is_available(self, function: str) -> bool:

@@ -44,7 +44,7 @@ DISPATCHER_TIMEOUT_S = 10.0
 MAX_GROUPED_TASKS = 10_000
 """How many of the latest failed tasks are grouped by their errors."""
 
-MAX_OVERDUE_TASKS = 50
+MAX_HOLDERS = 50
 
 MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
@@ -104,25 +104,29 @@ class ErrorGroup(NamedTuple):
     latest: str
 
 
-class OverdueTask(NamedTuple):
-    """A task that has timed out or was cancelled, but whose function has not returned. `id` is "" if it was deleted."""
+class Holder(NamedTuple):
+    """A task whose function has not returned, and holds up other work. `id` is "" if the task was deleted.
+
+    If `is_overdue`, the task has timed out or was cancelled. Otherwise it is running, and has a key that is in demand.
+    """
 
     id: str
+    server: str
     route: str
     key: str | None
     instance: str
     running_s: float
-
-    @property
-    def server(self) -> str:
-        return self.route.partition(".")[0]
+    attempts: int
+    is_overdue: bool
 
     def __str__(self) -> str:
         task = f"task {self.id!r}" if self.id else "a deleted task"
         holds = "" if self.key is None else f", and holds {key_text(self.key)}"
+        state = "has timed out or was cancelled, but its function is" if self.is_overdue else "is"
+        attempt = f" (attempt {self.attempts:,})" if self.attempts > 1 else ""
         return (
-            f"{task} for {self.route} has timed out or was cancelled, but its function is still running on "
-            f"{self.instance} after {duration_text(max(0, round(self.running_s)))}{holds}"
+            f"{task} for {self.route} {state} still running on {self.instance} "
+            f"after {duration_text(max(0, round(self.running_s)))}{attempt}{holds}"
         )
 
 
@@ -400,19 +404,40 @@ class TaskTable:
                 counts[state_named(state).public] += count
         return groups
 
-    def overdue(self) -> list[OverdueTask]:
-        """List the tasks whose functions are still running after a timeout or a cancellation, oldest first."""
+    def holders(self, key: str | None = None) -> list[Holder]:
+        """List the functions that are still running after a timeout or a cancellation, and then those whose key other
+        tasks or a schedule are waiting for. Each group is sorted oldest first. A `key` selects only its holder.
+        """
+        is_overdue = "holder IS NOT NULL AND state <> 'running'"
+        # A schedule skips its firings instead of queueing them, so no task waits for its key.
+        is_in_demand = (
+            "key_holder IS NOT NULL AND state || '' = 'running' AND (SUBSTR(key, 1, ?) = ? OR EXISTS (SELECT 1 "
+            "FROM palm_tasks AS later WHERE later.namespace = palm_tasks.namespace AND later.key = palm_tasks.key "
+            "AND later.is_blocked = 1 AND later.finished_at IS NULL))"
+        )
+        of_key, keys = ("TRUE", []) if key is None else ("key = ?", [key])
+        instance, rows = "COALESCE(holder, key_holder)", []
         with self.journal.transaction(read_only=True) as tx:
-            rows = tx.execute(
-                "SELECT id, queue, key, holder, started_at FROM palm_tasks WHERE namespace = ? AND holder IS NOT NULL "
-                "AND state <> 'running' AND holder IN (SELECT id FROM palm_dispatchers WHERE exits_at IS NULL)",
-                [self.namespace],
+            for where, values in (is_overdue, []), (is_in_demand, [len(SCHEDULE_KEY), SCHEDULE_KEY]):
+                rows += tx.execute(
+                    f"SELECT id, server, queue, key, {instance}, started_at, attempts, state FROM palm_tasks "
+                    f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND {instance} IN "
+                    f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}",
+                    [self.namespace, *values, *keys],
+                )
+        return [
+            Holder(
+                "" if id.startswith("\t") else id,
+                server,
+                parse_queue(queue).text,
+                held_key,
+                holder,
+                time.time() - since,
+                attempts,
+                state != "running",
             )
-        found = [
-            OverdueTask("" if id.startswith("\t") else id, parse_queue(queue).text, key, holder, time.time() - since)
-            for id, queue, key, holder, since in rows
+            for id, server, queue, held_key, holder, since, attempts, state in rows
         ]
-        return sorted(found, key=lambda task: -task.running_s)[:MAX_OVERDUE_TASKS]
 
     def has_dispatcher(self, server: str) -> bool:
         with self.journal.transaction(read_only=True) as tx:
@@ -476,8 +501,7 @@ class TaskTable:
         if holder is not None:
             return f"it is waiting for its earlier run on {holder} to return"
         if info.is_blocked:
-            stuck = [str(held) for held in self.overdue() if held.key == key]
-            return "; ".join([f"it is waiting for an earlier task with {key_text(key)}", *stuck])
+            return "; ".join([f"it is waiting for an earlier task with {key_text(key)}", *map(str, self.holders(key))])
         for target in self.paused():
             if route_pattern(target) in queue or target == info.name:
                 return paused_message(target)

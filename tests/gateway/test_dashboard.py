@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import Any
 
+import pytest
+
 import palm
 from palm import RegisteredServer
 from palm.core.message import Instance, Peer, Pong
@@ -26,6 +28,10 @@ class Steps(RegisteredServer):
     def slow(self, message: bytes) -> bytes:
         time.sleep(0.2)
         return message
+
+    @palm.function(timeout=1, concurrency=2)
+    def hang(self, message: bytes) -> None:
+        time.sleep(1000)
 
     def endless(self, message: bytes) -> None:
         time.sleep(1000)
@@ -217,3 +223,27 @@ def test_a_lost_server_without_backlog_is_a_temporary_warning() -> None:
     assert titles(snapshot(empty, totals)) == [("warning", "Server a has no instance")]
     totals.record(empty, LOST_SERVER_ALERT_S + 1)
     assert titles(snapshot(empty, totals)) == []
+
+
+@pytest.mark.parametrize("task_problem", ["", "cannot claim tasks: refused"])
+@pytest.mark.parametrize("unavailable", [None, [], ["f"], ["f", "g"]])
+def test_instance_is_not_working_only_if_none_of_its_functions_can_run(unavailable, task_problem: str) -> None:
+    """An earlier release does not list its unavailable functions. No other instance's problem hides a claim failure."""
+    instance = Instance(server="a", peer=Peer("1"), address="", functions=("f", "g"), term=1)
+    hung = InstanceReport(1, unhealthy="f is hung", unavailable=unavailable)
+    reports = hung, InstanceReport(1, task_problem=task_problem)
+    observation = Observation([InstanceStatus(instance, Pong(1), report=report) for report in reports], {})
+    (totals := ClusterTotals()).record(observation, 0)
+    page, is_down = snapshot(observation, totals), unavailable in (None, ["f", "g"])
+    assert [one["down"] for one in page["instances"]] == [is_down, False]
+    assert sum("not working" in title for _, title in titles(page)) == is_down
+    assert all(cause in str(page["problems"]) for cause in ("f is hung", task_problem))
+
+
+def test_route_counts_an_instance_for_the_functions_that_its_hang_does_not_block() -> None:
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 3, "a.hang")
+        dashboard.start([b""] * 500, "a.slow")
+        page = dashboard.after(10)
+    assert {node["id"]: node["instances"] for node in page["graph"]["nodes"]} == {"a.hang": 0, "a.slow": 1}
+    assert ("critical", "Server a: 1 of 1 instance working only in part") in titles(page)

@@ -1,4 +1,4 @@
-"""What tasks guarantee, as checks of a history. The model and the soak test share them."""
+"""The guarantees of tasks, as checks of a history. The model and the soak test share them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RECOVERY_S = 45.0
 
 
 class Order(NamedTuple):
-    """What was enqueued. `route` is a list of `server.function`."""
+    """An enqueued task. `route` is a list of `server.function`."""
 
     route: list[str]
     key: str | None = None
@@ -200,6 +200,16 @@ class History:
                     for name, function in stages
                 )
                 assert not is_free, f"waits beside the idle worker {worker}: {info}"
+
+    def check_holders(self, before: Sample, after: Sample, named_keys: set[str | None]) -> None:
+        """Without faults, a function is named if it runs while a task waits for its key."""
+        if self._was_disturbed(None, before.at - RECOVERY_S, after.at) or self._had("rollback", None, 0, after.at):
+            return
+        wanted = {info.key for id, info in after.tasks.items() if info.is_blocked and before.tasks.get(id) == info}
+        for run in self._task_runs():
+            key = self.orders[run.task].key if run.task in self.orders else None
+            if key and key in wanted and run.start <= before.at and run.end > after.at:
+                assert key in named_keys, f"blocks its key unnoticed: {run}"
 
     # -- helpers ------------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,8 @@
-"""What a claim means for stages, slots and routes of every shape, in the simulator. See also `test_model`."""
+"""Claims with stages, slots and routes of every shape, in the simulator. See also `test_model`."""
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -35,6 +36,9 @@ class Shop(palm.RegisteredServer):
     @palm.function(at_most_once=True)
     def charge(self, seconds: float) -> float:
         return self._run("charge", seconds)
+
+    def forward(self, seconds: float) -> float:
+        return seconds
 
     def mail(self, seconds: float) -> float:
         return self._run("mail", seconds)
@@ -209,9 +213,37 @@ def test_function_that_outlives_its_timeout_is_named_and_keeps_its_key_and_slot(
     assert [task.state for task in others] == ["running", "waiting"]
     with pytest.raises(palm.WaitTimeout, match=r"task 'a' for shop.hang has timed out .* holds the key 'k'"):
         second.result(timeout=0)
-    [alert] = journal_alerts(JournalView(overdue=on_table(client, TaskTable.overdue)))
-    assert "'a' for shop.hang" in alert.cause
-    assert second.result() == b"0.0" and SPANS[-1].start >= 20 and on_table(client, TaskTable.overdue) == []
+    assert second.result() == b"0.0" and SPANS[-1].start >= 20 and on_table(client, TaskTable.holders) == []
+
+
+@pytest.mark.parametrize("operation", ["info", "cancel", "delete"])
+@pytest.mark.parametrize("route", ["shop.prepare", "shop.hang", ["shop.forward", "post.prepare"]])
+def test_function_that_blocks_a_key_is_named(sim: Simulation, route, operation: str) -> None:
+    if "post.prepare" in route:
+        sim.serve(Shop, name="post")
+    client = sim.client()
+    first = client.enqueue(route, 900, id="a", key="k")
+    second = client.enqueue("shop.mail", 0, key="k")
+    sim.run(2)
+    getattr(first, operation)()
+    named = "a deleted task" if operation == "delete" else "task 'a'"
+    with pytest.raises(palm.WaitTimeout, match=f"{named} for shop.* still running on .* holds the key 'k'"):
+        second.result(timeout=0)
+    [holder] = on_table(client, TaskTable.holders)
+    [alert] = journal_alerts(JournalView(holders=[holder._replace(running_s=60)]))
+    assert re.search(f"(?i){named} for shop.* holds the key 'k'", alert.cause)
+
+
+def test_running_task_is_named_only_if_its_key_is_in_demand(sim: Simulation) -> None:
+    sim.scale("shop", 3)
+    client = sim.client()
+    client.enqueue("shop.prepare", 900)
+    client.enqueue("shop.prepare", 900, key="unwanted")
+    client.every("*/4 * * * * *", "shop.prepare", 900, name="tick", overlap=False)
+    sim.run(10)
+    [holder] = on_table(client, TaskTable.holders)
+    assert "holds the turn of schedule 'tick'" in str(holder) and len(client.tasks("running")) == 3
+    assert not list(journal_alerts(JournalView(holders=[holder])))
 
 
 def test_replayed_firing_does_not_overlap_the_next_one(sim: Simulation) -> None:

@@ -156,7 +156,10 @@ class Tasks(RuleBasedStateMachine):
         with suppress(JournalError):
             before = self.sample()
             self.sim.run(1)
-            self.history.check_progress(before, self.sample())
+            holders = on_table(self.client, TaskTable.holders)
+            after = self.sample()
+            self.history.check_progress(before, after)
+            self.history.check_holders(before, after, {holder.key for holder in holders})
 
     def sample(self) -> Sample:
         tasks = {info.id: info for info in self.client.tasks(limit=1_000)}

@@ -92,7 +92,7 @@ class Causes:
         return next((cause for cause in causes if cause.text), Cause())
 
     def _stall_at(self, stage: Stage, callers: tuple[str, ...]) -> Cause:
-        broken = self._broken[stage.server]
+        broken = [one for one in self._broken[stage.server] if not one.can_run(stage.function)]
         if len(broken) == len(self._instances[stage.server]):
             return _describe_broken(broken[0])
         nested = self._nested.get(stage.server)
