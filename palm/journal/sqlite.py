@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Any, Callable, Iterable, Sequence
 
@@ -18,6 +20,7 @@ holds it longer if the writer's process is frozen.
 """
 
 _LOCK_RETRY_S = 0.001
+_WRITE_LOCK_BYTE = 120
 _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
 
 
@@ -74,9 +77,28 @@ def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
             connection.execute(sql)
             return
         except JournalError as error:
-            if error.reason != "unavailable" or time.monotonic() > deadline:
+            if error.reason != "unavailable":
+                raise
+            if time.monotonic() > deadline:
+                if pid := _writer_pid(connection.url.removeprefix("sqlite:///")):
+                    error.args = (f"{error}: resume or kill process {pid}",)
                 raise
         time.sleep(_LOCK_RETRY_S)
+
+
+def _writer_pid(path: str) -> int | None:
+    """Return the id of the other process that has the database's write lock, if Linux reveals it.
+
+    The lock is on one byte of the `-shm` file. Asking with `fcntl` would need a descriptor of that file, and closing
+    the descriptor would release all of this process's own locks on it.
+    """
+    with suppress(OSError), open("/proc/locks") as locks:
+        file = os.stat(f"{os.path.realpath(path)}-shm")
+        name = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
+        for pid, start, end in re.findall(rf"\d: POSIX +ADVISORY +WRITE (\d+) {name} (\d+) (\d+)", locks.read()):
+            if int(start) <= _WRITE_LOCK_BYTE <= int(end) and int(pid) != os.getpid():
+                return int(pid)
+    return None
 
 
 class SqliteConnection:
@@ -90,7 +112,7 @@ class SqliteConnection:
         self._notifications: dict[tuple[str, str], None] = {}
         self._raw = raw
         self._returning = None if sqlite_returning.IS_BUILT_IN else sqlite_returning.Returning(raw)
-        self._url = url
+        self.url = url
         self._is_read_only = self._refuses_writes = False
         self.is_open = True
 
@@ -158,7 +180,7 @@ class SqliteConnection:
             self._refuses_writes = self._is_read_only
 
     def _journal_error(self, error: Exception) -> JournalError:
-        journal = f"the journal {self._url}"
+        journal = f"the journal {self.url}"
         match getattr(error, "sqlite_errorcode", 0) & 0xFF:
             case sqlite3.SQLITE_FULL:
                 return JournalError(f"{journal} cannot be written: the disk is full", "full")
