@@ -8,8 +8,10 @@ import os
 import signal
 import socket
 import threading
+from functools import wraps
 from itertools import count
-from typing import Callable
+from types import ModuleType
+from typing import Any, Callable, Collection
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -72,3 +74,28 @@ def stop_signal_handler(drain: Callable[[], object], stop_at_once: Callable[[], 
             stop_at_once()
 
     return on_signal
+
+
+def watch_own_stop_signals(numbers: Collection[int], on_sent: Callable[[str], None]) -> None:
+    """Call `on_sent` with a signal's name just before this process sends one of `numbers` to itself, to its parent or
+    to its process group.
+
+    A signal handler cannot tell who has sent a signal, so this wraps the functions that send one. An audit hook would
+    slow down every `id()` and `open()` of the user's code.
+    """
+
+    def wrap(module: ModuleType, name: str, is_own: Callable[..., bool]) -> None:
+        send = getattr(module, name)
+
+        @wraps(send)
+        def watched(*arguments: Any) -> None:
+            if arguments and arguments[-1] in numbers and is_own(*arguments[:-1]):
+                on_sent(signal.Signals(arguments[-1]).name)
+            send(*arguments)
+
+        setattr(module, name, watched)
+
+    wrap(os, "kill", lambda pid: pid in (os.getpid(), os.getppid(), 0, -os.getpgrp()))
+    wrap(os, "killpg", lambda group: group in (0, os.getpgrp()))
+    wrap(signal, "pthread_kill", lambda thread: True)
+    wrap(signal, "raise_signal", lambda: True)

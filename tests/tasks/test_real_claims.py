@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
+from subprocess import PIPE
 
 import httpx
 import psycopg
@@ -18,6 +21,8 @@ import pytest
 import palm
 from palm.errors import BadRequest
 from palm.journal.urls import open_journal
+from palm.ports.journal import journal_timeout
+from palm.process import stopping
 from palm.tasks import blocking
 from palm.tasks.transaction import task_transaction
 from tests.gateway.conftest import gateway
@@ -123,29 +128,98 @@ def test_transaction_that_is_about_to_unblock_tasks_holds_up_no_other(postgres_u
             assert dependent.state == "waiting"
 
 
-def test_journal_is_created_in_a_database_that_publishes_all_tables(postgres_url: str) -> None:
+def check_published(url: str) -> None:
+    """Publish all tables, and then use the journal."""
     without_identity = (
         "SELECT relname FROM pg_class WHERE relname LIKE 'palm%' AND relkind = 'r' AND relreplident <> 'f' "
         "AND NOT EXISTS (SELECT 1 FROM pg_index WHERE indrelid = pg_class.oid AND indisprimary)"
     )
-    with psycopg.connect(postgres_url, autocommit=True) as database, palm.Client(journal=postgres_url) as client:
+    with psycopg.connect(url, autocommit=True) as database, palm.Client(journal=url) as client:
         database.execute("CREATE PUBLICATION everything FOR ALL TABLES")
-        assert client.enqueue("mail.send").cancel() and database.execute(without_identity).fetchall() == []
+        assert client.enqueue("mail.send", id="order").cancel() and database.execute(without_identity).fetchall() == []
+
+
+def test_journal_is_created_in_a_database_that_publishes_all_tables(postgres_url: str) -> None:
+    check_published(postgres_url)
+
+
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_journal_is_upgraded_in_a_database_that_publishes_all_tables(postgres_url: str, released: str) -> None:
+    enqueue = "tasks", "enqueue", "mail.send", "old", "--id", "order", "--journal", postgres_url
+    subprocess.run([sys.executable, released, *enqueue], check=True)
+    check_published(postgres_url)
+    with palm.Client(journal=postgres_url) as client:
+        assert client.task("order").payload() == b"old"
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/locks"), reason="only Linux lists the holders of locks")
+def test_process_that_is_frozen_with_the_sqlite_lock_is_named_and_loses_nothing(tmp_path: Path) -> None:
+    """SQLite has no way to take the lock from a living process."""
+    url = f"sqlite:///{tmp_path}/journal.db"
+    lock = "import sqlite3; held = sqlite3.connect('journal.db').execute('BEGIN IMMEDIATE'); input('\\n')"
+    with palm.Client(journal=url) as client, closing(open_journal(url)) as journal:
+        client.enqueue("mail.send", id="before")
+        with subprocess.Popen([sys.executable, "-c", lock], cwd=tmp_path, stdin=PIPE, stdout=PIPE) as frozen:
+            frozen.stdout.readline()
+            refusal = pytest.raises(palm.JournalError, match=f"resume or kill process {frozen.pid}$")
+            with refusal, journal_timeout(0.01), journal.transaction():
+                pass
+            assert client.task("before").state == "waiting"
+            frozen.kill()
+        assert client.task("before").cancel()
+
+
+@pytest.mark.parametrize(
+    ("send", "is_own"),
+    [
+        ("os.kill(os.getpid(), SIGTERM)", True),
+        ("os.kill(0, SIGTERM)", True),
+        ("os.killpg(os.getpgrp(), SIGTERM)", True),
+        ("signal.raise_signal(SIGTERM)", True),
+        ("signal.pthread_kill(threading.get_ident(), SIGTERM)", True),
+        ("os.kill(os.getpid(), 0)", False),
+        ("subprocess.Popen(['sleep', '60']).terminate()", False),
+    ],
+)
+def test_stop_signal_that_a_process_sends_itself_is_noticed(send: str, is_own: bool) -> None:
+    program = (
+        "import os, runpy, signal, subprocess, sys, threading; from signal import SIGTERM\n"
+        "signal.signal(SIGTERM, lambda *_: print('received'))\n"
+        f"runpy.run_path({stopping.__file__!r})['watch_own_stop_signals']([SIGTERM], print)\n{send}"
+    )
+    output = subprocess.check_output([sys.executable, "-S", "-c", program], start_new_session=True, text=True)
+    assert output.split() == (["SIGTERM", "received"] if is_own else [])
 
 
 @pytest.mark.long
-def test_worker_whose_login_is_refused_says_so_everywhere(site: Site) -> None:
+def test_task_that_stops_its_own_worker_is_dead_lettered_and_frees_its_key(site: Site) -> None:
+    first = site.client.enqueue("front.terminate", {}, key="k")
+    second = site.enqueue(["front.plain"], [0], key="k")
+    for _ in range(5):
+        assert site.real.start("run", WORKLOAD, "--name", "front", "--journal", site.url, "--drain", "0.1").wait() == 3
+    site.start("front")
+    with pytest.raises(palm.DeadLettered, match="the process sent itself SIGTERM"):
+        first.result()
+    assert second.result()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_worker_whose_login_is_refused_says_so_everywhere(site: Site, is_hung: bool) -> None:
     role = site.url.rpartition("/")[2]
     with psycopg.connect(site.url, autocommit=True) as admin:
         admin.execute(f"CREATE ROLE {role} LOGIN SUPERUSER")
         site.url = site.url.replace("//palm@", f"//{role}@")
         worker = site.start("front")
         url = gateway(site.real).url
+        if is_hung:
+            site.enqueue(["front.timed_pool"], [900])
+            worker.wait_for("this instance is hung")
         admin.execute(f"ALTER ROLE {role} NOLOGIN")
         admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s", [role])
     cause = "not permitted to log in"
     wait_until(lambda: cause in run_palm("health", "--ready").stdout.decode(), 40, lambda: worker.output, every_s=2)
-    assert (run_palm("health", "--ready").returncode, run_palm("health").returncode) == (1, 0)
+    assert (run_palm("health", "--ready").returncode, run_palm("health").returncode) == (1, is_hung)
     assert site.real.palm("why").stdout.decode().count(cause) == 1
     for path in "metrics", "instances":
         wait_until(lambda path=path: cause in httpx.get(f"{url}/{path}", trust_env=False).text, 30, str, every_s=1)

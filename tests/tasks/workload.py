@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import time
 from contextlib import contextmanager
 
@@ -70,6 +71,10 @@ class Worker(palm.RegisteredServer):
         with self._run("child", order) as seconds:
             time.sleep(seconds)
         return order
+
+    def terminate(self, order: dict) -> None:
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(900)
 
     @contextmanager
     def _run(self, function: str, order: dict):
