@@ -34,7 +34,7 @@ UNLISTED_NS = int(0.9 * HEARTBEAT_INTERVAL_S * 1e9)
 
 
 class Plan(NamedTuple):
-    """What the registry says about a lane whose route can run, or is certain to fail."""
+    """The registry's information about a lane whose route can run, or is certain to fail."""
 
     is_stagewise: bool
     """Whether the lane's stage can run by itself. Otherwise a claim covers the rest of the route."""
