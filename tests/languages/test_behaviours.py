@@ -214,6 +214,7 @@ def test_server_supports_what_the_manual_says(deployment: Deployment, server: st
     rows = {cells[0]: cells[1:] for cells in (line.strip("| ").split(" | ") for line in manual.splitlines())}
     assert observed == {row: rows[row][LANGUAGES.index(server)] != "no" for row in observed}
     assert "longer than its timeout" in timed_out
+    assert ("@palm.function" in timed_out) == (server == "python")
 
 
 def test_stream_has_every_result_that_precedes_an_error(deployment: Deployment, server: str) -> None:
