@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 
 import pytest
@@ -179,6 +180,90 @@ def test_error_is_raised_after_earlier_results() -> None:
             next(results)
         assert list(results) == []
         assert (results.job.ledger.sent, results.job.ledger.failed) == (1, 1)
+
+
+class Steps:
+    """The payload has one step for each stage: the number of results, and the ending of the path that fails."""
+
+    def plain(self, message):
+        steps, path = message.split(b" ")
+        step, _, steps = steps.partition(b",")
+        count, bad_ending = step.split(b"!")
+        for number in range(int(count)):
+            yield b"%s %s%d" % (steps, path, number)
+        if path.endswith(bad_ending):
+            raise ValueError(path.decode())
+
+    async def awaiting(self, message):
+        for result in Steps.plain(self, message):
+            yield result
+            await asyncio.sleep(0.02)
+
+    @palm.function(process=True)
+    def child(self, message):
+        yield from Steps.plain(self, message)
+
+    @palm.function(concurrency=2, retries=1, backoff=0.01)
+    def retried(self, message):
+        yield from Steps.plain(self, message)
+
+    @palm.function(batch=4)
+    def batched(self, messages):
+        return [Steps.plain(self, message) for message in messages]
+
+
+def read(results) -> list:
+    """Return the results, followed by the text of the error if there is one."""
+    seen: list = []
+    try:
+        seen.extend(results)
+    except (HandlerFailed, ValueError) as error:
+        seen.append(getattr(error, "text", str(error)).removesuffix(" (2 tries)"))
+    return seen
+
+
+@pytest.mark.parametrize("kind", [RegisteredServer, ButterflyServer])
+def test_pipeline_streams_what_nested_local_generators_would(kind: type) -> None:
+    def local(message: bytes, stages: int):
+        for result in Steps().plain(message):
+            yield from local(result, stages - 1) if stages > 1 else [result]
+
+    rng = random.Random(1)
+    with simulate(type("Stage", (Steps, kind), {"__module__": __name__}), name="stage", instances=3) as sim:
+        client = sim.client()
+        for _ in range(40):
+            route = rng.choices(["plain", "awaiting", "child", "retried", "batched"], k=rng.randint(1, 3))
+            steps = [f"{rng.choice([0, 1, 2, 3, 3])}!{rng.choice('p012n')}" for _ in route]
+            message = ",".join(steps).encode() + b" p"
+            streamed = read(client.stream([f"stage.{name}" for name in route], message))
+            assert streamed == read(local(message, len(route))), (route, message)
+
+
+class Fork(palm.SourceServer):
+    def sides(self, message):
+        yield from [("left", b"l"), b"both", ("right", b"r")]
+        raise ValueError("as asked")
+
+    def large(self, message):
+        yield from [bytes(20 << 20)] * 2
+        raise ValueError("as asked")
+
+
+class Zip(SinkServer):
+    join = "zip"
+
+    def both(self, messages):
+        return b"".join(messages)
+
+
+def test_results_before_an_error_take_their_branches_and_may_exceed_a_frame() -> None:
+    with simulate(Fork, name="fork") as sim:
+        sim.serve(Streamer, name="streamer")
+        sim.serve(Zip, name="zip")
+        client, route = sim.client(), ["fork.sides", {"left": ["streamer.forward"], "right": ["streamer.forward"]}]
+        assert read(client.stream(route, b"")) == [b"l", b"both", b"both", b"r", "as asked"]
+        assert read(client.stream([*route, "zip.both"], b"")) == ["as asked"]
+        assert list(map(len, read(client.stream("fork.large", b"")))) == [20 << 20, 20 << 20, len("as asked")]
 
 
 def test_any_number_of_results_is_delivered() -> None:

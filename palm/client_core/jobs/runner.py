@@ -395,8 +395,6 @@ class JobRunner:
             self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)
         if self._streamed_results is not None:
-            if (results := self._streamed_results.results_before_error(chunk)) is not None:
-                self._put(results)
             chunk, error = self._streamed_results.filter_final(chunk, self.route)
             self.error = error if self.error is None else self.error
         self._put(chunk, outcomes.in_order)

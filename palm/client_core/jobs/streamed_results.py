@@ -8,7 +8,6 @@ from palm.client_core.jobs.result_buffer import Chunk, PartialResults
 from palm.core.message import Early, Status
 from palm.core.route import Route
 from palm.errors import MessageFailed
-from palm.wire.failure import decode_failure
 
 
 class StreamedResults:
@@ -23,7 +22,7 @@ class StreamedResults:
         self._delivered: tuple[bytes, ...] = ()
         self._has_diverged = False
         """Whether a second execution of the function produced different results. If so, no more partial results are
-        delivered until the final reply arrives.
+        delivered until the final reply or the next execution.
         """
 
     def filter_partial(self, early: Early) -> Chunk | None:
@@ -33,20 +32,13 @@ class StreamedResults:
         overlap = len(self._delivered) - early.first
         if overlap < 0:
             return None  # earlier results were lost
+        self._has_diverged &= early.first > 0  # another execution is compared from its start
         self._has_diverged |= self._delivered[early.first :][: len(early.results)] != early.results[:overlap]
         new_results = early.results[overlap:]
         if self._has_diverged or not new_results:
             return None
         self._delivered += new_results
         return [early.sequence], [PartialResults(new_results)], [Status.MANY]
-
-    def results_before_error(self, reply: Chunk) -> Chunk | None:
-        """If the final answer is a failure, return the results before it that the caller has not received yet."""
-        sequences, [payload], statuses = reply
-        if statuses is None or statuses[0] != Status.FAILED or not isinstance(payload, bytes):
-            return None
-        self._has_diverged = False  # this execution's results are compared in full
-        return self.filter_partial(Early(0, 0, sequences[0], 0, decode_failure(payload).yielded))
 
     def filter_final(self, reply: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
         """Return the results in the final answer that the caller has not received yet, and an error if the answer

@@ -67,6 +67,16 @@ class PartBuffer:
                 return outcome.payload, outcome.status
         return tuple(outcome for outcome in outcomes if type(outcome) is not NoResult), Status.MANY
 
+    def results_before_error(self, sequence: int) -> tuple[bytes, ...]:
+        """If all parts of a message have arrived, return the results before the first part that failed or expired."""
+        results: list[Any] = []
+        for outcome in self.by_message[sequence].values if sequence in self.by_message else ():
+            if type(outcome) is not NoResult:
+                results.append(outcome)
+            elif outcome.status != Status.EMPTY:
+                break
+        return tuple(results)
+
     def forget(self, sequences: Sequence[int]) -> int:
         """Discard the buffered parts of messages that have ended, and return the total size of those parts in bytes."""
         return sum(

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import groupby, repeat
-from typing import Iterable, Iterator, Sequence
+from typing import Any, Iterable, Iterator, Sequence
 
-from palm.core.delivery.parts import Part, concatenate_ids, divide, divide_each
-from palm.core.message import Header, Payload, PayloadForm, Split, Status
+from palm.core.delivery.parts import MAX_PARTS, Part, concatenate_ids, divide, divide_each
+from palm.core.message import Failure, Header, Payload, PayloadForm, Split, Status
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
@@ -76,6 +76,8 @@ def spread(
                 columns = chunk[key]
                 columns[1].extend(results)
                 columns[2].extend([Status.OK if status == Status.MANY else status] * len(results))
+                if status == Status.MANY and type(results[-1]) is Failure:
+                    columns[2][-1] = Status.FAILED
                 chunk[key] = concatenate_ids(columns[0], ids), columns[1], columns[2]
     yield _with_headers(header, chunk)
 
@@ -94,6 +96,23 @@ def as_splits(
     return splits, [status or Status.MANY for status in statuses]
 
 
+def with_yielded_results(
+    header: Header, payloads: Sequence[Payload], statuses: Sequence[int]
+) -> tuple[list[Payload], list[int]]:
+    """Replace each failure that has `yielded` results with a `Split` of those results, whose last part is the failure.
+    Return the payloads and statuses.
+    """
+    payloads, statuses, next_stage = list(payloads), list(statuses), stage_after(header.route, header.stage)
+    for index, failure in enumerate(payloads):
+        if isinstance(failure, Failure) and failure.yielded is not None:
+            fork, stages, results = failure.yielded
+            runs_later_stages = min(stages) < len(header.route)
+            last: Any = failure._replace(yielded=None, indefinite=failure.indefinite or runs_later_stages)
+            split = Split(fork, (*stages[: MAX_PARTS - 1], next_stage), (*results[: MAX_PARTS - 1], last))
+            payloads[index], statuses[index] = split, Status.MANY
+    return payloads, statuses
+
+
 def _copied_pieces(
     header: Header, items: Sequence[int], payloads: Sequence[Payload], status: int, fork: int
 ) -> Iterator[_Piece]:
@@ -109,7 +128,7 @@ def _split_pieces(
 ) -> Iterator[_Piece]:
     for item, split in zip(items, splits, strict=True):
         assert isinstance(split, Split), "the status is MANY"
-        if may_pack and sum(map(len, split.results)) <= MAX_PACKED_BYTES:
+        if may_pack and type(split.results[-1]) is bytes and sum(map(len, split.results)) <= MAX_PACKED_BYTES:
             yield [(stage_after(header.route, header.stage), [item], [split.results])]
             continue
         count = len(split.results)

@@ -35,7 +35,7 @@ class ConcurrentCall:
         self._on_end = on_end
         self._is_cancelled = False
         messages = work.messages
-        self.jobs = [group.batch.header.job for group in messages]
+        self.messages = [(group.batch.header.job, item) for group in messages for item in group.batch.sequences]
         self._cancel = child.start_call(work.function, messages, work.sizes, self._on_call_ended)
         work.on_assigned(self._interrupt)
 

@@ -337,10 +337,8 @@ class _PooledChild:
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
         """The time at which the child process was notified that its current call is cancelled."""
-        self._streams: dict[JobId, ResultStream] = {}
-        """Maps each job's id to the object that receives the results that this child process streams for the job. The
-        job id is enough as a key, because a job that streams its results has only one message.
-        """
+        self._streams: dict[tuple[JobId, int], ResultStream] = {}
+        """The objects that receive the results that this child process streams, by job and message id."""
 
     def assign(self, work: ChildBatch) -> None:
         self.work, self.active_at, self.cancelled_at = work, self._pool.now(), None
@@ -355,7 +353,7 @@ class _PooledChild:
 
     def _on_call_end(self, call: ConcurrentCall) -> None:
         del self.calls[call]
-        self._end_streams(call.jobs)
+        self._end_streams(call.messages)
         if not self.calls and not self.was_killed:
             self._pool.on_last_call_ended(self)
 
@@ -411,16 +409,17 @@ class _PooledChild:
         self._pool.on_begin(header, sequence, attempt)
 
     def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
+        message = header.job, sequence
         if index == 0:
-            self._end_streams([header.job] if self.calls else list(self._streams))
-            self._streams[header.job] = self._pool.create_stream(header, sequence)
-        if header.job in self._streams:
-            self._streams[header.job].add(result)
+            self._end_streams([message] if self.calls else list(self._streams))
+            self._streams[message] = self._pool.create_stream(header, sequence)
+        if message in self._streams:
+            self._streams[message].add(result)
 
-    def _end_streams(self, jobs: Sequence[JobId]) -> None:
-        for job in jobs:
-            if job in self._streams:
-                self._streams.pop(job).end()
+    def _end_streams(self, messages: Sequence[tuple[JobId, int]]) -> None:
+        for message in messages:
+            if message in self._streams:
+                self._streams.pop(message).end()
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._pool.marks(name, header, sequence)

@@ -26,7 +26,7 @@ class Invocation:
         "unwanted",
         "timed_out",
         "coroutines",
-        "stream",
+        "streams",
         "max_plain_bytes",
         "_outcomes",
         "_router",
@@ -45,8 +45,8 @@ class Invocation:
         """Messages whose function has exceeded its timeout."""
         self.coroutines: dict[int, Work] = {}
         """The messages for which a coroutine is running."""
-        self.stream: EarlyResults | None = None
-        """The results that a generator has yielded for the only message, if the client streams them."""
+        self.streams: dict[int, EarlyResults] = {}
+        """The results that generators have yielded, by message id, if the client streams them."""
         self.max_plain_bytes = (
             outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
         )

@@ -128,8 +128,10 @@ class Reporter:
         now = self._host.now()
         latency_ns = now - invocation.started_at + effect.queued
         self.stats_of[label or method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
-        if invocation.stream is not None and isinstance(failure := event.payloads[0], Failure):
-            event.payloads[0] = invocation.stream.add_to(failure)
+        if invocation.streams:
+            for index, (item, failure) in enumerate(zip(event.sequences, event.payloads, strict=True)):
+                if isinstance(failure, Failure) and (stream := invocation.streams.get(item)) is not None:
+                    event.payloads[index] = failure._replace(yielded=invocation.router.split_of(stream.results[:]))
         return event
 
 
