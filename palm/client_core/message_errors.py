@@ -66,7 +66,7 @@ def _error_of_failure(payload: Failure | bytes, route: Route) -> PalmError:
             instance=failure.instance,
             attempt=failure.attempt,
         )
-        error.cause = failure.cause or None
+        error.cause, error._ran_at_most_once = failure.cause or None, failure.ran_at_most_once
         if failure.cause == "Overloaded":
             error.__cause__ = overloaded = Overloaded(failure.text)
             error.retry_after = overloaded.retry_after = failure.retry_after_ms / 1000

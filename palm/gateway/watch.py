@@ -8,9 +8,9 @@ import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from palm.client.aclient import AsyncClient
 from palm.errors import PalmError
 from palm.gateway.history import History, log
+from palm.gateway.remote import RemoteClient
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 
@@ -25,7 +25,7 @@ class ClusterWatch:
     loop.
     """
 
-    def __init__(self, client: AsyncClient, history: History) -> None:
+    def __init__(self, client: RemoteClient, history: History) -> None:
         self.history = history
         self.totals = ClusterTotals()
         self._client = client
@@ -48,6 +48,7 @@ class ClusterWatch:
         if self._observer is None:
             self._observer = Observer(await self._client.connect())
         observation = await self._observer.observe()
+        self._client.call_graph.add(view.record for view in observation.clients.values())
         self.totals.record(observation, time.monotonic())
         self.history.record(self.totals.activity.by_function, time.time())
         return observation

@@ -18,9 +18,10 @@ from palm.client_core.options import Origin
 from palm.client_core.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
-from palm.core.route import RouteText, parse_route
+from palm.core.route import RouteText, Stage, parse_route
 from palm.errors import BadRequest, DeadlineExpired, with_definite
 from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
@@ -45,6 +46,10 @@ class Nested:
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
         self.origins = Origins()
+
+    def may_be_at_most_once(self, stage: Stage) -> bool:
+        engine = self.core.engine
+        return engine is None or not engine.directory.is_listed(stage.server) or engine.directory.is_at_most_once(stage)
 
     def stop(self, stopped: Callable[[], None]) -> None:
         if self.core.close():
@@ -112,25 +117,38 @@ def async_client(server: object) -> AsyncClient:
 
 def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
     client = blocking_client(server, "call", "`await self.acall(...)`, or `self.aremote` in place of `self.remote`")
-    return client.call(route, payload, **_call_options(route, options))
+    options, end_call = _call_options(route, options), _begin_call(server, route)
+    try:
+        result = client.call(route, payload, **options)
+    except BaseException as error:  # re-raised
+        end_call(error)
+        raise
+    end_call(None)
+    return result
 
 
 async def acall(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    answer = async_client(server).call(route, payload, **_call_options(route, options))
-    if (work := _current_coroutine()) is None:
-        return await answer
-    end_wait = work.begin_wait()
+    options, end_call = _call_options(route, options), _begin_call(server, route)
+    end_wait = None if (work := _current_coroutine()) is None else work.begin_wait()
     try:
-        return await answer
+        result = await async_client(server).call(route, payload, **options)
+    except BaseException as error:  # re-raised
+        end_call(error)
+        raise
     finally:
-        end_wait()
+        if end_wait is not None:
+            end_wait()
+    end_call(None)
+    return result
 
 
 def stream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    _begin_call(server, route)(None)  # a stream counts as run, whatever its outcome
     return blocking_client(server, "remote").stream(route, payload, **_call_options(route, options))
 
 
 def astream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    _begin_call(server, route)(None)
     results = async_client(server).stream(route, payload, **_call_options(route, options))
     if (work := _current_coroutine()) is not None:
         job = results._reader.job
@@ -142,6 +160,16 @@ def astream(server: object, route: RouteText, payload: Any, **options: Any) -> A
 
         job.watch(on_change)
     return results
+
+
+def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | None], None]:
+    """Add a call to those of the current message, and return the function that takes the call's error, or None."""
+    if (work := CURRENT.get()) is None:
+        return lambda error: None
+    if work.nested_calls is None:
+        work.nested_calls = {}
+    calls = work.nested_calls.get(work.index) or work.nested_calls.setdefault(work.index, NestedCalls())
+    return partial(calls.end, calls.begin(parse_route(route), nested(server).may_be_at_most_once))
 
 
 def store(server: object) -> Store:

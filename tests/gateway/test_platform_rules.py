@@ -44,6 +44,42 @@ class Till(palm.RegisteredServer):
     async def hang(self, path):
         open(path, "w").close()
         await asyncio.sleep(600)
+
+    @palm.function(at_most_once=True)
+    async def charge(self, order):
+        return order
+
+    async def look(self, order):
+        return order
+
+    async def pay(self, order):
+        return await self.acall("till.charge", order)
+
+    async def each(self, routes):
+        for route in routes.decode().split():
+            await self.acall("till." + route, b"x", timeout=5)
+
+    def each_blocking(self, routes):
+        for route in routes.decode().split():
+            self.call("till." + route, b"x", timeout=5)
+
+    @palm.function(batch=2)
+    def each_in_batch(self, batch):
+        self.each_blocking(batch[0])
+
+    @palm.function(process=True)
+    def each_in_child(self, routes):
+        self.each_blocking(routes)
+
+    async def relay(self, routes):
+        await self.acall("till.relayed", routes)
+
+    async def relayed(self, routes):
+        await self.each(routes)
+
+    async def pay_and_browse(self, order):
+        await self.acall("till.pay", order)
+        await self.acall("till.reserve", order, timeout=5)
 """
 
 
@@ -71,6 +107,35 @@ async def test_only_repeatable_functions_invite_a_retry(served: Served, function
             assert json.loads(await response.read())["error"]["status"] == status
         assert await rpc.call(message(b"x", f"till.{function}")).code() == grpc.StatusCode[code]
         assert await rpc.call(message(b"x", f"till.{function}", at_most_once=True)).code() == grpc.StatusCode.UNKNOWN
+
+
+def status_of_call(served: Served, route: str, body: str = "x") -> int:
+    with pytest.raises(urllib.error.HTTPError) as raised:
+        urllib.request.urlopen(f"{served.url}/call/{route}", body.encode(), timeout=60)
+    with raised.value as response:
+        assert json.load(response).get("cause", "Overloaded") == "Overloaded"
+        return response.code
+
+
+@pytest.mark.parametrize("function", ["each_blocking", "each_in_batch", "each_in_child", "each"])
+def test_nested_call_that_ran_an_at_most_once_function_invites_no_retry(served: Served, function: str) -> None:
+    """`reserve` is always rejected before it runs. `buy` runs, and then fails because it calls `reserve`."""
+    expected = {"look reserve": 503, "look charge look reserve": 500, "buy": 500}
+    assert {calls: status_of_call(served, f"till.{function}", calls) for calls in expected} == expected
+
+
+def test_at_most_once_call_is_reported_through_every_failing_caller(served: Served) -> None:
+    assert status_of_call(served, "till.relay", "charge reserve") == 500
+
+
+@pytest.mark.parametrize("route", ["till.pay_and_browse", "till.pay,till.browse"])
+def test_gateway_learns_of_at_most_once_calls_in_functions_that_succeed(served: Served, route: str) -> None:
+    def is_known() -> bool:
+        urllib.request.urlopen(f"{served.url}/metrics", timeout=60).close()
+        return status_of_call(served, route) == 500
+
+    wait_until(is_known, 60, lambda: served.gateway.output)
+    assert status_of_call(served, "till.look,till.browse") == 503
 
 
 @in_loop

@@ -10,6 +10,7 @@ import os
 import socket
 import subprocess
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
 from palm.ports.child import ChildConfig, ChildMessages, LoadFailed, Parent
 from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.runner import Raised
@@ -204,6 +206,8 @@ class ExternalAdapter:
         self._db = db
         self._requests = BackgroundTasks()
         self._outcomes = Outcomes(config, {}, time.monotonic_ns)
+        self._nested_calls: defaultdict[str, NestedCalls] = defaultdict(NestedCalls)
+        """The calls of each function, for all its messages together, because each request has a new `Work`."""
 
     def connect(self) -> ChildConnection:
         connection = create_connection(self._started)
@@ -264,6 +268,9 @@ class ExternalAdapter:
                 )
             return
 
+        if context is not None:
+            context.nested_calls = {context.index: self._nested_calls[context.batch.header.target.function]}
+
         async def answer() -> None:
             CURRENT.set(context)
             send(await self._handle_request(message))
@@ -287,7 +294,7 @@ class ExternalAdapter:
                 return self._outcomes.exception_failure(
                     name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt
                 )
-            failure = self._outcomes.foreign_failure(name, outcome, attempt)
+            failure = self._nested_calls[name].annotate(self._outcomes.foreign_failure(name, outcome, attempt))
             return Raised(failure, outcome.retry_delay_s) if outcome.may_retry else failure
         if isinstance(outcome, Expired):
             return Status.EXPIRED

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Header, Status
+from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.wire.metadata import metadata_of
 from palm.wire.source_record import NO_RECORD, Record, decode_record, lines_later
 
@@ -63,6 +64,8 @@ class Work(Struct):
     """For a coroutine, the nested calls and generator steps that are in progress. The coroutine is cancelled together
     with its message only while there are any.
     """
+    nested_calls: dict[int, NestedCalls] | None = None
+    """The calls that the function has made, by the index of their message."""
 
     def is_cancelled(self) -> bool:
         return self.invocation is not None and self.invocation.is_cancelled(self.index)

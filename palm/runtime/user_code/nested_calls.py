@@ -1,0 +1,39 @@
+"""Records a function's nested calls, so that its failure can say whether an `at_most_once` function may have run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from palm.core.message import Failure
+from palm.core.route import Route, Stage
+from palm.errors import HandlerFailed, PalmError
+
+
+class NestedCalls:
+    """The calls that a function has made for one message. Any thread may add to them."""
+
+    def __init__(self) -> None:
+        self._pending: dict[object, Route] = {}
+        self._ran: set[Stage] = set()
+        self._has_deeper_run = False
+        self._is_at_most_once: Callable[[Stage], bool] = lambda stage: False
+
+    def begin(self, route: Route, is_at_most_once: Callable[[Stage], bool]) -> object:
+        """Record a call, and return the token for `end`. `is_at_most_once` is used later, because the options of a
+        function are unknown until its server has been found.
+        """
+        token, self._is_at_most_once = object(), is_at_most_once
+        self._pending[token] = route
+        return token
+
+    def end(self, token: object, error: BaseException | None = None) -> None:
+        if isinstance(error, HandlerFailed) and error._ran_at_most_once:
+            self._has_deeper_run = True
+        if isinstance(error, HandlerFailed) or not (isinstance(error, PalmError) and error.definite):
+            self._ran.update(self._pending[token])
+        del self._pending[token]
+
+    def annotate(self, failure: Failure) -> Failure:
+        """Return the function's failure with `ran_at_most_once` set."""
+        stages = [stage for route in self._pending.copy().values() for stage in route] + list(self._ran)
+        return failure._replace(ran_at_most_once=self._has_deeper_run or any(map(self._is_at_most_once, stages)))
