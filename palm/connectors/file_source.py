@@ -37,14 +37,17 @@ should not wait long for its first batch.
 BATCH_BYTES = 4 << 20
 """A batch or chunk of records ends as soon as its total size reaches this limit."""
 
+_NO_MORE_FILES = "last"
+
 
 class _Position(msgspec.Struct):
     """An offset in one file, and a summary of the files that were read before it.
 
     Attributes:
-        version: The file's size and modification time, and a hash of the parsing options. If `version` is unchanged,
-            the file offset in `mark` is still valid.
+        version: The file's size, modification time and ETag, and a hash of the parsing options. If `version` is
+            unchanged, the file offset in `mark` is still valid.
         checksum: The CRC-32 of the records that have been read from the file.
+        mark: The reader's offset. At the end of a file, it is `_NO_MORE_FILES` or None.
         earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
         listed_at: The newest modification time among the files when they were listed.
     """
@@ -191,7 +194,10 @@ class FileSource:
         return [text.getvalue().encode(), *failures]
 
     def _position(self) -> Any:
-        self._current.mark = None if self._current.is_at_end or self._reader is None else self._reader.tell()
+        if self._current.is_at_end or self._reader is None:
+            self._current.mark = _NO_MORE_FILES if self._next_file == len(self._files) else None
+        else:
+            self._current.mark = self._reader.tell()
         return msgspec.structs.asdict(self._current)
 
     def _open_next(self, *, use_hints: bool = True) -> bool:
@@ -221,7 +227,7 @@ class FileSource:
         return True
 
     def _version(self, file: FileInfo) -> str:
-        return f"{file.size} {file.changed_at} {zlib.crc32(ascii(self._options).encode())}"
+        return f"{file.size} {file.changed_at}{file.etag} {zlib.crc32(ascii(self._options).encode())}"
 
     def _restore(self, position: Any) -> Batch | None:
         """List the files and seek to `position`. If the file that `position` points into has been deleted, return a
@@ -234,6 +240,11 @@ class FileSource:
             raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
         if not files and position is None:
             raise ConnectorError(f"no file matches {self._location.url}")
+        if not files and saved.mark != _NO_MORE_FILES and self._location.is_in_empty_directory():
+            raise ConnectorError(
+                f"the job has read {self._location.url} only up to {saved.file}, and the directory is now empty: mount "
+                "its volume, or if the files were removed on purpose, create an empty file _SUCCESS in it"
+            )
         self._partitions = Partitions([file.name for file in files])
         if self._location.is_http:
             saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string

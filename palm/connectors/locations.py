@@ -31,6 +31,7 @@ _OBJECT_STORES = {"s3", "gs", "gcs", "abfs"}
 _UNCHAINED = {"", "file", "memory", "http", "https", *_OBJECT_STORES}
 """The protocols that wrap no other filesystem, so that `::` is part of the path and not fsspec's chain of URLs."""
 _LITERAL_START = re.compile(r"[^*?[]*")
+_EXTRA_SLASHES = re.compile(r"(?<=/)/*$|$")
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
 
 
@@ -43,11 +44,13 @@ class FileInfo(NamedTuple):
     Attributes:
         name: The file's path, relative to the deepest directory of the glob that precedes any wildcard.
         changed_at: When the file was last written or moved, in seconds since 1970, or 0 if that is unknown.
+        etag: An object store's name for the content. Its times are in whole seconds, and can miss a change.
     """
 
     name: str
     size: int | None
     changed_at: float
+    etag: str = ""
 
 
 def absolute_url(path: str) -> str:
@@ -120,7 +123,8 @@ class Location:
         info = None if is_glob and self.is_http else self._info(self.root + pattern + self._query)
         if info and info["type"] == "file":
             return [_file_info(pattern, info)]
-        is_match = re.compile(glob_translate(pattern)).match
+        # A key such as "in//a.csv" has a folder with an empty name, which fsspec's expression for `**/` leaves out.
+        is_match = re.compile(glob_translate(pattern).replace("(?:.+/)?", "(?:.*/)?")).match
         files = {}
         for name, info in self._walk("", pattern.split("/"), wants_hidden) if is_glob else ():
             if is_match(name) and not _is_skipped(name, wants_hidden):
@@ -132,7 +136,8 @@ class Location:
 
     def _walk(self, directory: str, segments: list[str], wants_hidden: bool) -> Iterator[tuple[str, Info]]:
         """Yield the entries that may match the rest of the pattern. `directory` is empty or ends with a slash."""
-        prefix = _LITERAL_START.findall(segments[0])[0]
+        # fsspec strips all final slashes from a path, so any after the first must be part of the prefix.
+        prefix = _EXTRA_SLASHES.findall(self.root + directory)[0] + _LITERAL_START.findall(segments[0])[0]
         if is_flat := self._has_buckets and bool(prefix or segments[0] == "**"):
             # One listing covers all levels, and asks only for the keys that can match.
             infos = self.fs.find(self.root + directory, detail=True, **({"prefix": prefix} if prefix else {})).values()
@@ -226,6 +231,13 @@ class Location:
             except PermissionError:
                 pass  # credentials for one prefix may not ask about the bucket
         return None
+
+    def is_in_empty_directory(self) -> bool:
+        """Whether the path is local, and its directory has no visible file at any depth, like an unused mount point."""
+        if not self.is_local:
+            return False
+        entries = self._walk("", ["**"], wants_hidden=False)
+        return all(info["type"] == "directory" or "/." in f"/{name}" for name, info in entries)
 
     def is_special(self) -> bool:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
@@ -350,9 +362,8 @@ def _is_skipped(name: str, wants_hidden: bool) -> bool:
 def _file_info(name: str, info: Info) -> FileInfo:
     times = [info.get(field) for field in _TIME_FIELDS]
     seconds = [value.timestamp() if value and hasattr(value, "timestamp") else value for value in times]
-    return FileInfo(
-        name, info.get("size"), max((value for value in seconds if isinstance(value, int | float)), default=0)
-    )
+    changed_at = max((value for value in seconds if isinstance(value, int | float)), default=0)
+    return FileInfo(name, info.get("size"), changed_at, info.get("ETag") or info.get("etag") or "")
 
 
 def _codec(compression: str) -> Any:

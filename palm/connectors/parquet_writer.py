@@ -65,7 +65,7 @@ class WrittenFiles(NamedTuple):
         return chain.from_iterable(self._read(file.name) for file in self.location.matches(self.pattern))
 
     def rewrite_all(self, schema: Schema) -> None:
-        for name, _, _ in self.location.matches(self.pattern):
+        for name, *_ in self.location.matches(self.pattern):
             with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
                 write_parquet(file, schema, self._read(name))
 

@@ -4,6 +4,7 @@ import glob
 import json
 import logging
 import os
+import shutil
 import threading
 from contextlib import contextmanager
 from itertools import count
@@ -16,7 +17,7 @@ from werkzeug.serving import make_server
 from werkzeug.wrappers import Request, Response
 
 from palm import Client, ConnectorError, Files
-from palm.errors import BadRequest
+from palm.errors import BadRequest, JobChanged
 from tests.connectors.test_reading_files import read
 from tests.support.examples import ALL
 
@@ -194,6 +195,26 @@ def test_a_listing_is_current_and_has_no_folder_markers(s3, pattern):
     assert [json.loads(row)["day"] for row in read(s3.files(pattern))[0]] == [0, 1, 2, 3]
 
 
+def test_a_recursive_wildcard_reads_keys_with_repeated_slashes(s3):
+    keys = sorted(f"in/{folder}{end}x.txt" for folder in ("", "a/", "a//b/") for end in ("", "/"))
+    for key in keys:
+        s3.put(key, key.encode())
+    starts = {"in": "in/", "in/**/*.txt": "in/", "i?/**/x*": "in/", "*/a/**/*": "in/a/", "in/a//**/*": "in/a//"}
+    for pattern, start in starts.items():
+        assert read(s3.files(pattern))[0] == [key.encode() for key in keys if key.startswith(start)], pattern
+    assert read(s3.files("in//*.txt"))[0] == [b"in//x.txt"]
+
+
+def test_an_object_that_is_replaced_within_a_second_is_not_mixed_with_its_successor(s3, monkeypatch):
+    monkeypatch.setattr("palm.connectors.file_source.BATCH_RECORDS", 1)
+    monkeypatch.setattr("palm.connectors.locations._TIME_FIELDS", ())
+    s3.put("live.txt", b"a\na\n")
+    _, position = read(s3.files("live.txt"), batches=1)
+    s3.put("live.txt", b"b\nb\n")
+    with pytest.raises(JobChanged):
+        read(s3.files("live.txt"), position)
+
+
 @Request.application
 def numbers_file(request):
     return Response(b"1\n2\n3\n").make_conditional(request, accept_ranges=True, complete_length=6)
@@ -265,5 +286,18 @@ def test_a_missing_directory_does_not_finish_a_source(days, pattern, monkeypatch
     unmounted = days.rename(days.parent / "unmounted")
     with pytest.raises(ConnectorError, match="does not exist"):
         read(Files(days / pattern), position)
+    (days / "out/.palm-scratch").mkdir(parents=True)  # a mount point, in which the job's sink has been opened
+    with pytest.raises(ConnectorError, match="the directory is now empty"):
+        read(Files(days / pattern), position)
+    (days / "_SUCCESS").touch()
+    assert b"2" not in read(Files(days / pattern), position)[0]
+    shutil.rmtree(days)
     unmounted.rename(days)
     assert read(Files(days / pattern), position)[0] == [b"2"]
+
+
+def test_a_directory_may_be_emptied_once_all_its_files_are_read(days):
+    _, position = read(Files(days))
+    for day in days.iterdir():
+        shutil.rmtree(day)
+    assert read(Files(days), position)[0] == []
