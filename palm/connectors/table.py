@@ -161,6 +161,9 @@ class Table(Connector):
     def _insert(self, tx: Transaction, output: Output, *, journal_tx: Transaction | None) -> RowOrder:
         """Write the rows, and return their order, which the caller must save."""
         assert self._job is not None, "open() must be called first"
+        if self._dialect == "postgresql":
+            # Otherwise an array's NULL may be read as text, and a float rounded when its column is widened.
+            tx.execute("SELECT set_config('array_nulls', 'on', true), set_config('extra_float_digits', '3', true)")
         order, may_repeat = RowOrder(self._job, self.describe()), journal_tx is None
         results = [decode_result(payload, output.form, output.types) for payload in output.payloads]
         values = [typed_value(result, output.types) for result in results]
@@ -310,7 +313,6 @@ class Table(Connector):
                 continue
             if is_number and needed != "numeric" and tx.execute(f"{any_row} abs({target} / 2) > 2 ^ 52 LIMIT 1"):
                 needed = "numeric"
-            tx.execute("SET LOCAL extra_float_digits = 3")  # or the text of a float may be rounded
             tx.execute(f"ALTER TABLE {self._sql_name} ALTER {target} TYPE {needed} USING {target}::text::{needed}")
             columns = columns | {name: column._replace(type=needed)}
         return columns

@@ -148,7 +148,7 @@ class Reading(msgspec.Struct):
     x: float
     took: timedelta
     data: bytes
-    times: list[datetime]
+    times: list[datetime | None]
 
 
 MOMENTS = st.datetimes(timezones=st.just(UTC)) | st.sampled_from([1, 1850, 9999]).map(
@@ -160,13 +160,14 @@ READINGS = st.builds(
     st.floats(allow_nan=False, allow_infinity=False),
     st.timedeltas(timedelta(-400), timedelta(400)),
     st.binary(max_size=3),
-    st.lists(MOMENTS, min_size=1, max_size=1),
+    st.lists(MOMENTS, min_size=1, max_size=1).map(lambda times: [*times, None]),
 )
 SETTINGS = st.fixed_dictionaries(
     {
         "extra_float_digits": st.sampled_from(["0", "-3", "1"]),
         "DateStyle": st.sampled_from(["SQL,DMY", "German", "Postgres,MDY", "ISO"]),
         "IntervalStyle": st.sampled_from(["sql_standard", "iso_8601", "postgres_verbose", "postgres"]),
+        "array_nulls": st.sampled_from(["off", "on"]),
         "bytea_output": st.sampled_from(["escape", "hex"]),
         "TimeZone": st.sampled_from(["Asia/Kolkata", "America/New_York", "UTC"]),
     }
