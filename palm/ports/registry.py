@@ -181,9 +181,11 @@ class Registry(Protocol):
         """Revoke the lease and delete its keys in one revision. Raises `LeaseLost` if it no longer exists."""
         ...
 
-    async def get(self, prefix: str) -> Listing:
-        """Return all records whose key starts with `prefix`. The records are read in pages, all at the same
-        revision."""
+    async def get(self, prefix: str, *, at: Revision | None = None) -> Listing:
+        """Return all records whose key starts with `prefix`. The records are read in pages, all at the same revision.
+
+        With `at`, return the records of that earlier revision, or raise `Compacted`.
+        """
         ...
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:

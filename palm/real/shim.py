@@ -203,8 +203,8 @@ class ShimRegistry:
     async def revoke(self, lease: LeaseId) -> None:
         await self._write("revoke", lambda: self._inner.revoke(lease))
 
-    async def get(self, prefix: str) -> Listing:
-        return await self._request("get", lambda: self._inner.get(prefix))
+    async def get(self, prefix: str, *, at: Revision | None = None) -> Listing:
+        return await self._request("get", lambda: self._inner.get(prefix, at=at))
 
     async def usage(self) -> StorageUsage:
         return await self._request("usage", self._inner.usage)

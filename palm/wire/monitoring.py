@@ -100,6 +100,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     """The reason why the instance cannot claim background tasks, if any. It still answers calls."""
     unavailable: list[str] | None = None
     """The functions that take no messages while the instance is `unhealthy`. Releases up to 0.4.0 do not list them."""
+    registration_problem: str = ""
+    """The reason why the instance cannot register, if any."""
 
 
 class CancelJob(Struct, tag="cancel"):

@@ -13,6 +13,7 @@ import pytest
 from palm import Client, DeadLettered, HandlerFailed
 from tests.support.cluster import Cluster, palm, wait_until
 from tests.support.forking_cluster import forking_cluster
+from tests.support.proxy import proxy_to
 
 SERVER = """
 import ctypes, os, sqlite3, threading, time, palm
@@ -82,6 +83,20 @@ def test_instance_that_cannot_register_is_alive_but_not_ready(made: Cluster, scr
     assert b"not ready: cannot register" in made.palm("why").stdout
     made.start_registry()
     wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output, every_s=0.5)
+
+
+def test_why_on_another_machine_names_an_instance_that_cannot_register(
+    made: Cluster, script: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with proxy_to(made.endpoint) as proxy, tempfile.TemporaryDirectory() as other_machine:
+        direct, made.endpoint = made.endpoint, proxy.endpoint
+        running = made.serve("--functions", "fetch", script=script)
+        made.endpoint = direct
+        monkeypatch.setenv("TMPDIR", other_machine)
+        proxy.cut(refuse=True)
+        wait_until(lambda: b"cannot register: no etcd" in made.palm("why").stdout, 60, lambda: running.output)
+        running.kill()
+        assert made.palm("why", "--json").stdout.strip() == b"[]"
 
 
 @pytest.mark.long

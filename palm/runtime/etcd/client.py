@@ -84,8 +84,10 @@ class EtcdClient:
             if not attempts.may_be_applied:  # otherwise an earlier attempt revoked it, and its response was lost
                 raise
 
-    async def get(self, prefix: str) -> Listing:
+    async def get(self, prefix: str, *, at: Revision | None = None) -> Listing:
         first, end = records.prefix_range(prefix)
+        if at is not None:
+            return await self._read_pages(first, end, at)
         for _ in range(MAX_LISTINGS - 1):
             try:
                 return await self._read_pages(first, end)
@@ -125,9 +127,9 @@ class EtcdClient:
             await watch.aclose()
         await self.calls.endpoints.aclose()
 
-    async def _read_pages(self, first: bytes, end: bytes) -> Listing:
+    async def _read_pages(self, first: bytes, end: bytes, revision: int = 0) -> Listing:
         collected: list[Record] = []
-        revision, page = 0, self._page
+        page = self._page
         while True:
             request = wire.RangeRequest(key=first, range_end=end, limit=page, revision=revision)
             try:

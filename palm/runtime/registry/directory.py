@@ -72,6 +72,10 @@ class Directory:
         mirror = self._mirrors[server] = Mirror(self._host, prefix, on_change, self._log, resync_ns=self._resync_ns)
         mirror.start_soon(partial(self._on_listed, server))
 
+    def add_unregistered(self, instance: Instance) -> None:
+        """Post `InstanceUp` for an instance that has no record. Use this only in a client that sends no messages."""
+        self._post(InstanceUp(instance))
+
     def follows(self, server: str) -> bool:
         return server in self._mirrors
 
