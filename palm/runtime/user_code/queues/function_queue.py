@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Failure, Status
-from palm.ports.host import CancelItems, Timer
+from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
@@ -93,7 +94,8 @@ class FunctionQueue:
         """The calls that were submitted to the executor and have not returned. The executor runs these calls one after
         another.
         """
-        self._coroutines: dict[_Call, CancelItems] = {}
+        self._coroutines: dict[_Call, Callable[[], None]] = {}
+        """For each running coroutine, a function that cancels the abandoned ones among those that started with it."""
         self._running = 0
         self._is_dispatching = False
         self._is_dispatch_scheduled = False
@@ -123,9 +125,9 @@ class FunctionQueue:
                 cancelled += call.items
         for item in cancelled:
             self._report(item, Status.CANCELLED)
-        for call, cancel in self._coroutines.items():
-            if any(item.is_abandoned for item in call.items):
-                cancel(partial(_take_interrupt, call))
+        abandoned = (call for call in self._coroutines if any(item.is_abandoned for item in call.items))
+        for interrupt in dict.fromkeys(map(self._coroutines.__getitem__, abandoned)):
+            interrupt()
 
     # -- starting calls -----------------------------------------------------------------------------------------------
 
@@ -180,16 +182,25 @@ class FunctionQueue:
         executor = self._context.executor
         self._running += len(calls)
         if self._runner.awaits:
-            for call in calls:
-                limit = None if self._is_batched else self._context.time_limit(call.items[0].invocation.effect)
-                cancel = executor.execute_async(self._run_async, [call], partial(self._on_return, [call]), limit)
-                self._coroutines[call] = cancel
-                self._start_timer(call, cancel)
+            # A timeout cancels all the coroutines that were started together, so a call that has one starts alone.
+            is_alone = self._options.timeout_ns is not None
+            for _, together in groupby(calls, lambda call: call if is_alone else call.items[0].invocation):
+                self._start_coroutines(list(together))
         elif self._is_threaded:
             executor.execute_in_threads(self._run, calls, partial(self._on_return, calls))
         else:
             self._submitted.append(deque(calls))
             executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._submitted[-1]))
+
+    def _start_coroutines(self, calls: list[_Call]) -> None:
+        def take_interrupt(index: int) -> bool:
+            call = calls[index]
+            return call in self._coroutines and any(item.invocation.take_interrupt(item.index) for item in call.items)
+
+        limit = None if self._is_batched else self._context.time_limit(calls[0].items[0].invocation.effect)
+        cancel = self._context.executor.execute_async(self._run_async, calls, partial(self._on_return, calls), limit)
+        self._coroutines.update(dict.fromkeys(calls, partial(cancel, take_interrupt)))
+        self._start_timer(calls[0], cancel)
 
     # -- timeouts -----------------------------------------------------------------------------------------------------
 
@@ -286,7 +297,3 @@ class FunctionQueue:
         outcomes = await self._runner.run_async(call.items)
         call.run_time_ns = self._host.now() - began
         return outcomes
-
-
-def _take_interrupt(call: _Call, _: int) -> bool:
-    return any(item.invocation.take_interrupt(item.index) for item in call.items)
