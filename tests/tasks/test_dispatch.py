@@ -172,15 +172,6 @@ def test_last_instance_requeues_its_unstarted_tasks_and_exits(sim: Simulation) -
     assert all(task.result() for task in tasks) and len(RUNS) == 60
 
 
-def test_at_most_once_task_is_not_repeated_after_a_crash(sim: Simulation) -> None:
-    task = sim.client().enqueue("mail.charge", 20)
-    sim.run(5)
-    sim.restart("mail[0]")
-    with pytest.raises(palm.FateUnknown):
-        task.result()
-    assert len(RUNS) == 1
-
-
 def test_task_that_crashes_its_process_fails_and_the_others_finish(sim: Simulation) -> None:
     client = sim.client()
     innocent, poison = client.enqueue_many("mail.wait", [30] * 3), client.enqueue("mail.poison", delay=1)

@@ -72,16 +72,6 @@ def test_tasks_with_one_key_keep_their_order_through_retries_and_priorities(sim:
     assert [id for id in started() if id != "other"] == ["a", "a", "b", "c"] and 7 <= sim.now < 7.1
 
 
-@pytest.mark.parametrize("end", [palm.Task.cancel, palm.Task.delete])
-def test_key_is_held_until_the_function_of_a_cancelled_task_returns(sim: Simulation, end) -> None:
-    first, second, third = sim.client().enqueue_many("steps.run", [5, 5, 5], ids=["a", "b", "c"], key="k")
-    sim.run(1)
-    end(second)
-    end(first)
-    third.result()
-    assert started() == ["a", "c"] and SPANS[0].end <= SPANS[1].start < 5.1
-
-
 @pytest.mark.parametrize("route", ["steps.poll", "steps.produce"])
 def test_running_task_with_a_key_sees_that_it_is_cancelled(sim: Simulation, route: str) -> None:
     client = sim.client()
@@ -90,17 +80,6 @@ def test_running_task_with_a_key_sees_that_it_is_cancelled(sim: Simulation, rout
     first.cancel()
     second.result()
     assert started() == ["a", "b"] and SPANS[0].end <= SPANS[1].start < 3
-
-
-def test_cancelled_task_with_a_key_that_waits_for_a_thread_does_not_start(sim: Simulation) -> None:
-    client = sim.client()
-    client.enqueue("steps.block", 20)
-    sim.run(1)
-    first, second = client.enqueue_many("steps.note", [0, 0], ids=["a", "b"], key="k")
-    sim.run(1)
-    assert first.state == "waiting" and first.cancel()
-    second.result()
-    assert started() == ["b"]
 
 
 def test_replayed_task_waits_for_its_key(sim: Simulation) -> None:

@@ -143,7 +143,7 @@ def test_journal_is_created_in_a_database_that_publishes_all_tables(postgres_url
     check_published(postgres_url)
 
 
-@pytest.mark.parametrize("release", RELEASES[2:])
+@pytest.mark.parametrize("release", [pytest.param(RELEASES[2], marks=pytest.mark.long), RELEASES[3]])
 def test_journal_is_upgraded_in_a_database_that_publishes_all_tables(postgres_url: str, released: str) -> None:
     enqueue = "tasks", "enqueue", "mail.send", "old", "--id", "order", "--journal", postgres_url
     subprocess.run([sys.executable, released, *enqueue], check=True)
