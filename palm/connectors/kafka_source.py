@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any, Iterator, Mapping
 
@@ -37,6 +38,8 @@ class KafkaSource:
         self._offsets: dict[str, int] = {}
         self._ends: dict[int, int] = {}
         """The offset at which each partition ended when it was last read to its end."""
+        self._stops: dict[str, int] = {}
+        """The offset up to which a job with `follow=False` reads each partition."""
         self._next_check_at = 0.0
 
     def close(self) -> None:
@@ -46,7 +49,7 @@ class KafkaSource:
         if position != self._offsets:
             self._assign(position)
             return self._batch([], [], [])  # an empty batch makes the job save its starting offsets
-        if not self._follow and len(self._ends) == len(self._offsets):
+        if not self._follow and all(at >= self._stops.get(key, math.inf) for key, at in self._offsets.items()):
             return None
         if time.monotonic() > self._next_check_at:
             self._check_topic()
@@ -126,6 +129,9 @@ class KafkaSource:
             # Transaction markers and aborted records have offsets, but are never delivered.
             self._offsets[str(number)] = max(self._offsets[str(number)], message.offset())
             self._ends[number] = message.offset()
+            # An open transaction also gives this event, and holds back the committed records after its first one.
+            _, end = self._consumer.get_watermark_offsets(self._partition(number), cached=True)
+            self._stops.setdefault(str(number), end)
         elif error.code() == error._AUTO_OFFSET_RESET:
             known_id = self._topic_id
             self._fetch_topic_id()

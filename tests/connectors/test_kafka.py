@@ -25,6 +25,7 @@ from hypothesis import strategies as st
 from palm import Client, ConnectorError, Files, Kafka
 from palm.cli.main import main
 from palm.connectors import kafka_source
+from palm.connectors.kafka_topic import Topic
 from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, UnreadableRecord
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext
@@ -390,6 +391,26 @@ def test_transaction_markers_and_aborted_records_are_neither_lag_nor_loss(broker
     )
     assert client.run(topic, Kafka(broker.servers, topic, follow=False), "letters.echo").ledger.sent == 1
     assert broker.committed(f"palm-{topic}", topic) == 4
+
+
+def test_a_bounded_read_waits_for_the_records_behind_an_open_transaction(broker) -> None:
+    topic, settings = broker.topic([]), {"bootstrap.servers": broker.servers, "enable.metrics.push": False}
+    slow, other = Producer(settings | {"transactional.id": topic}), Producer(settings)
+    slow.init_transactions(60)
+    slow.begin_transaction()
+    for producer, value in ((slow, b"aborted"), (other, b"committed")):
+        producer.produce(topic, value)
+        producer.flush(30)
+    payloads, position, is_open = [], None, True
+    with closing(
+        kafka_source.KafkaSource(Topic(broker.servers, topic, None, {}), topic, follow=False, tombstones=False)
+    ) as source:
+        while (batch := source.read(position)) is not None:
+            payloads, position = payloads + list(batch.payloads), batch.position
+            if is_open and source._ends:
+                slow.abort_transaction(30)
+                is_open = False
+    assert payloads == [b"committed"]
 
 
 @generated(3)
