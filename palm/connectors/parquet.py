@@ -6,6 +6,7 @@ import io
 import math
 import re
 from decimal import Decimal
+from functools import partial
 from typing import Any, BinaryIO, Callable, Iterator, Mapping
 
 import msgspec
@@ -42,7 +43,7 @@ class ParquetRows:
 
     def __init__(self, name: str, file: BinaryIO, job_types: JobTypes, chunk: int | None) -> None:
         self._name = name
-        self._file = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20)
+        self._file = _open_exactly(file)
         self._job_types = job_types
         self._chunk = chunk or 0
         self._next_row = 0
@@ -113,6 +114,37 @@ class ParquetRows:
 
     def seek(self, offset: Any) -> None:
         self._next_row = offset
+
+
+def _open_exactly(file: BinaryIO) -> Any:
+    """Open a Parquet file with a unit that holds all its INT96 timestamps, which Spark and Hive write.
+
+    Nanoseconds overflow outside the years 1677 to 2262, and microseconds may drop digits. pyarrow reports neither.
+    """
+    open_as = partial(import_pyarrow().parquet.ParquetFile, file, pre_buffer=False, buffer_size=1 << 20)
+    in_ns = open_as()
+    if not (paths := [column.path for column in in_ns.schema if column.physical_type == "INT96"]):
+        return in_ns
+    in_us = open_as(coerce_int96_timestamp_unit="us")
+    overflows = has_nanoseconds = False
+    for batches in zip(*(one.iter_batches(columns=paths, use_threads=False) for one in (in_ns, in_us)), strict=True):
+        for ns, us in zip(*(_timestamps_in(batch.columns) for batch in batches), strict=True):
+            overflows |= ns // 1000 != us
+            has_nanoseconds |= (ns - us * 1000) % 2**64 != 0
+    if overflows and has_nanoseconds:
+        raise BadRequest(
+            "its INT96 timestamps have both nanoseconds and years outside 1677 to 2262: write them as TIMESTAMP_MICROS"
+        )
+    return in_us if overflows else in_ns
+
+
+def _timestamps_in(arrays: list[Any]) -> Iterator[int]:
+    """Yield the timestamps in Arrow arrays, at any depth, as integers."""
+    for array in arrays:
+        if str(array.type).startswith("timestamp"):
+            yield from array.drop_null().cast("int64").to_pylist()
+        elif array.type.num_fields:
+            yield from _timestamps_in(array.flatten() if str(array.type).startswith("struct") else [array.values])
 
 
 class _Columns:

@@ -11,17 +11,19 @@ import duckdb
 import msgspec
 import pyarrow
 import pyarrow.parquet
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import Files, RegisteredServer
-from palm.errors import ResultRejected
+from palm.errors import ConnectorError, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import Output
 from palm.named_jobs.row_values import as_text
 from palm.payloads.column_types import type_of_hint
 from palm.testing import simulate
 from tests.connectors.generation import generated
+from tests.connectors.test_reading_files import read
 from tests.connectors.test_sql_against_others import new_job
 
 
@@ -264,3 +266,24 @@ def test_sinks_get_the_floats_that_the_function_returned(tmp_path, cents, format
     assert read_with_duckdb(tmp_path) == expected
     written = (tmp_path / "text.jsonl").read_text().split()
     assert sorted(written) == sorted(json.dumps(row, separators=(",", ":")) for row in expected)
+
+
+@generated(25)
+@given(st.lists(st.datetimes() | st.datetimes(datetime(1700, 1, 1), datetime(2200, 1, 1)), min_size=1), st.booleans())
+def test_int96_timestamps_of_any_year_are_read(tmp_path, moments, is_nested):
+    rows = [{"at": [{"of": moment}] if is_nested else moment} for moment in moments]
+    path = tmp_path / "spark.parquet"
+    pyarrow.parquet.write_table(
+        pyarrow.Table.from_pylist(rows), path, use_deprecated_int96_timestamps=True, store_schema=False
+    )
+    assert list(map(json.loads, read(Files(path))[0])) == msgspec.to_builtins(rows)
+
+
+def test_int96_timestamps_keep_their_nanoseconds_or_are_refused(tmp_path):
+    precise, distant = pyarrow.array([1], pyarrow.timestamp("ns")), pyarrow.array([datetime(9999, 12, 31)])
+    path = tmp_path / "hive.parquet"
+    pyarrow.parquet.write_table(pyarrow.table({"a": precise}), path, use_deprecated_int96_timestamps=True)
+    assert read(Files(path))[0] == [b'{"a":"1970-01-01T00:00:00.000000001"}']
+    pyarrow.parquet.write_table(pyarrow.table({"a": precise, "b": distant}), path, use_deprecated_int96_timestamps=True)
+    with pytest.raises(ConnectorError, match="both nanoseconds and years outside"):
+        read(Files(path))
