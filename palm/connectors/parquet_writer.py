@@ -24,7 +24,7 @@ Schema = Any
 Batches = Iterable[tuple[Rows, ColumnType]]
 """Batches of JSON rows, each with its column types."""
 
-_ROW_GROUP_BYTES = 16 << 20
+_ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 17, 16 << 20
 
 
 def choose_schema(batches: Batches, *, is_final: bool = True) -> Schema:
@@ -46,7 +46,7 @@ def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
         for rows, types in batches:
             group.append(_table(schema, rows, types))
             size += group[-1].nbytes
-            if size >= _ROW_GROUP_BYTES:
+            if size >= _ROW_GROUP_BYTES or sum(map(len, group)) >= _ROW_GROUP_ROWS:
                 writer.write_table(pyarrow.concat_tables(group))
                 group, size = [], 0
         if group:
