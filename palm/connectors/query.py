@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any, ContextManager, Sequence
 
 from palm.connectors.column_mapping import type_of_postgres, type_of_sqlite
-from palm.connectors.sql import UserDatabase, column_names, database_error_text, quoted
+from palm.connectors.sql import UserDatabase, column_names, database_error_text, name_problem, quoted
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.journal.sql_tokens import SQL_TOKEN
 from palm.named_jobs.connector import Batch, Connector, JobContext
@@ -177,6 +177,8 @@ class Query(Connector):
             if columns.count(name) > 1 or f"{name}:1" in columns:  # SQLite renames a duplicate column to "name:1".
                 raise BadRequest(f"the query has several columns called {name!r}: rename them with AS")
         for name in self._key:
+            if problem := name_problem(name, "sqlite" if self._is_sqlite else "postgresql"):
+                raise BadRequest(f"invalid key=: {problem}: give the column a shorter name with AS")
             if name not in columns:
                 raise BadRequest(f"invalid key=: the query has no column {name!r}{did_you_mean(name, columns)}")
         return columns

@@ -13,7 +13,9 @@ from palm.errors import BadRequest, ConnectorError, JournalError
 from palm.journal.pool import Connection
 from palm.journal.sqlite import LOCK_TIMEOUT_S, SqliteConnection, SqliteDatabase
 from palm.journal.urls import database_at
-from palm.ports.journal import Transaction
+from palm.ports.journal import Dialect, Transaction
+
+MAX_POSTGRES_NAME_BYTES = 63
 
 
 class UserDatabase:
@@ -93,6 +95,13 @@ def database_error_text(error: JournalError) -> str:
 
 def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
+
+
+def name_problem(name: str, dialect: Dialect) -> str:
+    """Return an error message if the database would shorten the name, which could then be taken for another, or ""."""
+    if dialect == "postgresql" and len(name.encode()) > MAX_POSTGRES_NAME_BYTES:
+        return f"{name!r:.100} is too long, because PostgreSQL limits names to {MAX_POSTGRES_NAME_BYTES} bytes"
+    return ""
 
 
 def column_names(key: str | Sequence[str] | None) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any, Iterator, NamedTuple, Sequence
 
 from palm.connectors.column_mapping import for_postgres, for_sqlite, postgres_type_for, sqlite_type_for
 from palm.connectors.row_order import RowOrder
-from palm.connectors.sql import UserDatabase, column_names, database_error_text, quoted
+from palm.connectors.sql import UserDatabase, column_names, database_error_text, name_problem, quoted
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
@@ -23,7 +23,6 @@ ID_COLUMN = "palm_id"
 INFERRED = "PALM inferred this type from the first results, and may widen it"
 """The comment on the PostgreSQL columns whose type PALM may change."""
 
-_MAX_POSTGRES_NAME_BYTES = 63
 _WIDENINGS = ("bigint", "double precision", "numeric")
 _COLUMNS = {
     "sqlite": """SELECT name, upper(type), pk > 0, NULL, false, "notnull" AND dflt_value IS NULL AND NOT pk
@@ -119,6 +118,9 @@ class Table(Connector):
         if self._database is not None:
             self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
         self._dialect, self._job = (self._database or job.journal).dialect, job
+        for name in self._name.split(".", 1):
+            if (problem := name_problem(name, self._dialect)) and not _has_begun(job):
+                raise BadRequest(f"the name {problem}: shorten it")
         if self._key:
             transaction = self._database.transaction() if self._database else job.journal.transaction(read_only=True)
             with self._translating_errors(), transaction as tx:
@@ -339,12 +341,8 @@ class Table(Connector):
         return column
 
     def _check_length(self, field: str) -> None:
-        """Refuse a name that PostgreSQL would shorten, because it could then be taken for another."""
-        if self._dialect == "postgresql" and len(field.encode()) > _MAX_POSTGRES_NAME_BYTES:
-            raise ResultRejected(
-                f"the field {field!r:.100} cannot be a column, because PostgreSQL limits names to "
-                f"{_MAX_POSTGRES_NAME_BYTES} bytes: rename it"
-            )
+        if problem := name_problem(field, self._dialect):
+            raise ResultRejected(f"the field {problem}: rename it")
 
     def _upsert_key(self, columns: dict[str, _Column], rows: list[dict[str, Any]]) -> list[str]:
         if self._key:
@@ -363,6 +361,12 @@ class Table(Connector):
                 f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
             )
         return key
+
+
+def _has_begun(job: JobContext) -> bool:
+    """Whether the job has read messages. Releases up to 0.4.0 accepted longer names, and their jobs must resume."""
+    with job.journal.transaction(read_only=True) as tx:
+        return bool(tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [job.id]))
 
 
 def _lacks_any(columns: set[str], result: bytes) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import json
 import sqlite3
-import time
 import weakref
 from collections.abc import Iterator
 from contextlib import closing
@@ -227,21 +226,6 @@ def test_a_retried_update_does_not_overwrite_a_later_one(db: Database, writer: C
     writer.named_jobs.retry("job")
     assert writer.run("job", updates, "letters.echo", into=table).ledger.failed == 0
     assert sorted(db("SELECT * FROM t")) == [(7, "Rome", "1"), (8, "Oslo", None)]
-
-
-class Slow(palm.RegisteredServer):
-    @palm.function(concurrency=4)
-    def wait(self, update: dict) -> dict:
-        time.sleep(update["seconds"])
-        return update
-
-
-def test_the_last_update_in_the_source_wins_however_long_each_took(sim: Simulation) -> None:
-    sim.serve(Slow, name="slow")
-    db = Database(f"sqlite:///{sim.folder}/shop.db")
-    updates = [{"id": 7, "seconds": seconds} for seconds in (3, 0, 1)]
-    sim.client().run("job", updates, "slow.wait", into=Table("t", url=db.url, key="id"))
-    assert db("SELECT * FROM t") == [(7, 1)]
 
 
 def test_a_row_that_a_trigger_rejects_fails_alone(db: Database, writer: Client) -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import palm
 from palm import Client, Query, Table
 from palm.connectors.sql import UserDatabase
-from palm.errors import ResultRejected
+from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output
 from palm.testing import simulate
@@ -141,6 +141,25 @@ def test_a_long_column_name_works_or_is_refused_by_the_limit(postgres_url, name,
         assert not fits and "63 bytes" in str(error)
     else:
         assert Database(postgres_url)(f'SELECT "{name}" FROM t') == [(1,)]
+
+
+@pytest.mark.parametrize("name", ["x" * 64, "é" * 32, "x" * 64 + ".t", "public." + "x" * 64])
+def test_a_long_table_name_is_refused_unless_its_job_has_begun(postgres_url, tmp_path, name):
+    with closing(open_journal(f"sqlite:///{tmp_path}/journal.db")) as journal:
+        job = new_job(journal)
+        with pytest.raises(BadRequest, match="63 bytes"):
+            Table(name, url=postgres_url).open(job)
+        with journal.transaction() as tx:
+            tx.execute("UPDATE palm_jobs SET sent = 1")
+        Table(name, url=postgres_url).open(job)
+
+
+def test_names_of_63_bytes_work_and_a_longer_key_is_refused(postgres_url):
+    name = "x" * 63
+    write(Table(f"public.{name}", url=postgres_url), {name: 1})
+    assert read_with_restarts(f"SELECT {name} FROM {name}", url=postgres_url, key=name) == [{name: 1}]
+    with pytest.raises(BadRequest, match="63 bytes"):
+        read_with_restarts(f"SELECT 1 AS {name}y", url=postgres_url, key=f"{name}y")
 
 
 class Reading(msgspec.Struct):
