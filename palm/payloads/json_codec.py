@@ -15,7 +15,7 @@ from base64 import b64encode
 from collections.abc import Set
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, get_origin, get_type_hints
+from typing import Any, Callable, get_origin, get_type_hints
 
 import msgspec
 import msgspec.inspect
@@ -56,6 +56,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     can_compare = not has_bytes and (is_row or not with_defaults)
     if role == "key":  # its sets must be sorted
         can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, nested_hints(hint, into_records=True))])
+    encode_flat = _flat_encoder(hint)
 
     def decode(payload: bytes) -> Any:
         try:
@@ -72,6 +73,12 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         return value
 
     def encode(value: Any) -> bytes:
+        if encode_flat and type(value) is hint:
+            try:
+                if flat := encode_flat(value):
+                    return flat
+            except (AttributeError, ValueError):  # the code below finds the cause
+                pass
         if can_compare:
             try:
                 raw = _write_plain(value)
@@ -94,6 +101,27 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         return raw
 
     return ValueCodec(name, decode, encode)
+
+
+def _flat_encoder(hint: Any) -> Callable[[Any], bytes | None] | None:
+    """Return a fast encoder for a dataclass that has only plain scalar fields and no `__post_init__`.
+
+    A value whose fields have exactly the hinted types is valid, so it need not be decoded again. For any other value,
+    the encoder returns None. It is generated, as a dataclass's own methods are, because a loop takes twice as long.
+    """
+    if not (isinstance(hint, type) and is_dataclass(hint)) or hasattr(hint, "__post_init__"):
+        return None
+    names, hints = _field_names(hint), get_type_hints(hint, include_extras=True)
+    if not names or any(hints[name] not in (bool, int, float, str) or name.startswith("_") for name in names):
+        return None
+    checks = [f"type(row.{name}) is {hints[name].__name__}" for name in names]
+    checks += [f"isfinite(row.{name})" for name in names if hints[name] is float]
+    arguments = ", ".join(f"row.{name}" for name in names)
+    scope = {"write": _write_plain, "Row": msgspec.defstruct("Row", names, gc=False), "isfinite": math.isfinite}
+    encode: Callable[[Any], bytes | None] = eval(
+        f"lambda row: write(Row({arguments})) if {' and '.join(checks)} else None", scope
+    )
+    return encode
 
 
 def encode_marked(value: Any, role: Role = "argument") -> bytes:

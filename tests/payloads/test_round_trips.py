@@ -23,6 +23,7 @@ from hypothesis.extra import numpy as arrays
 
 from palm.client_core.payloads import ResultDecoder, encoded_payload
 from palm.payloads.codecs import BadPayload, codec_of, encode_value, form_of
+from palm.payloads.json_codec import json_codec
 from tests.support.examples import scaled
 
 
@@ -342,3 +343,36 @@ def test_equal_sets_are_the_same_reduction_key():
     assert encode(frozenset([0, 8, 16])) == encode(frozenset([16, 8, 0])) == b"[0,8,16]"
     encode = codec_of(tuple[int, frozenset[str]], role="key").encode
     assert encode((1, frozenset("hgfedcba"))) == b'[1,["a","b","c","d","e","f","g","h"]]'
+
+
+@dataclasses.dataclass
+class Flat:
+    count: int
+    price: float
+    name: str
+    is_paid: bool = False
+
+
+@dataclasses.dataclass
+class CheckedFlat(Flat):
+    def __post_init__(self) -> None:
+        """Keep this class off the fast path for flat dataclasses."""
+
+
+@settings(max_examples=scaled(100))
+@given(
+    st.builds(Flat, st.integers(), st.floats(), st.text(st.characters()), st.booleans()),
+    st.dictionaries(
+        st.sampled_from(["count", "price", "name", "is_paid"]),
+        st.sampled_from([None, True, 1, 1.0, "null", "\ud800", b"x", Colour.RED, decimal.Decimal(1)]),
+        max_size=1,
+    ),
+)
+def test_a_flat_dataclass_is_encoded_like_any_other(row: Flat, changes: dict[str, Any]) -> None:
+    def encoded(cls: type) -> bytes | type:
+        try:
+            return json_codec(cls, "row", "value").encode(cls(**vars(row) | changes))
+        except (TypeError, ValueError) as error:
+            return type(error)
+
+    assert encoded(Flat) == encoded(CheckedFlat)
