@@ -185,10 +185,19 @@ KAFKA_CLIENTS = [
 NO_BROKERS = {"group.id": "g", "log_level": 0}
 
 
-@pytest.mark.parametrize(("module", "name"), [*KAFKA_CLIENTS, ("kafka", "KafkaProducer")])
+@pytest.mark.parametrize(("module", "name"), KAFKA_CLIENTS)
 def test_kafka_clients_are_refused(module, name):
     kafka = pytest.importorskip(module)
     assert "Kafka is not simulated" in failure_of(calling(lambda: getattr(kafka, name)())[1])
+
+
+@pytest.mark.parametrize("name", ["KafkaProducer", "KafkaConsumer", "KafkaAdminClient"])
+def test_clients_of_kafka_python_are_refused(name):
+    kafka = pytest.importorskip("kafka")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        failure = failure_of(calling(lambda: getattr(kafka, name)(bootstrap_servers=address))[1])
+    assert "Kafka is not simulated" in failure
 
 
 @pytest.mark.parametrize(("module", "name"), KAFKA_CLIENTS)
