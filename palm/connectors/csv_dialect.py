@@ -54,7 +54,12 @@ def detect_delimiter(
         return len(names), -misfits, -"".join(map("".join, rows)).count('"')
 
     scores = {delimiter: score(delimiter) for delimiter in tables}
-    scores = {one: found for one, found in scores.items() if len(tables[one][0]) > 1 or one == "," and found[0]}
+    has_one_column = all(set(map(len, rows[1:])) == {1} for rows in tables.values())
+    scores = {
+        one: found
+        for one, found in scores.items()
+        if len(tables[one][0]) > 1 or one == "," and (found[0] or has_one_column)
+    }
     if not scores:  # the first row is the only column's name, or a title, which the reader of the header reports
         return next((one for one, rows in tables.items() if not columns and is_title(rows[0], rows[1:])), ",")
     best = [delimiter for delimiter in scores if scores[delimiter] == max(scores.values())]

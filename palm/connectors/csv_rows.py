@@ -45,6 +45,7 @@ _MISREAD = {
     bool: re.compile("-"),
 }
 """For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
+_THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
@@ -79,6 +80,7 @@ class CsvRows:
         self._pending_lines: deque[str] = deque()
         """Lines that were read ahead, or that must be parsed again because an unclosed quote had joined them."""
         self._spellings: Spellings | None = None
+        self._has_skipped_row = False
         skip_lines, delimiter = options.skip_lines, options.delimiter
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
@@ -111,10 +113,12 @@ class CsvRows:
     def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
         count = min(count, _BLOCK_ROWS)
         lines = [] if self._pending_lines else self._text.read_lines(count, size_bytes)
+        line_numbers = range(self._text.line_number - len(lines) + 1, self._text.line_number + 1)
+        with suppress(ValueError):
+            if (columns := self._split_unquoted(lines)) and (payloads := self._convert_plainly(columns)):
+                return dict(zip(line_numbers, payloads, strict=True))
         if rows := self._split_whole_lines(lines):
-            return self._convert(
-                range(self._text.line_number - len(lines) + 1, self._text.line_number + 1), rows, lines
-            )
+            return self._convert(line_numbers, rows, lines)
         self._pending_lines += lines
         numbers, texts, width = [], [], self._width
         for row in self._rows():
@@ -162,7 +166,7 @@ class CsvRows:
     def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
         """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
         with suppress(ValueError):
-            if Unreadable not in map(type, rows) and (payloads := self._convert_plainly(rows)):
+            if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)])):
                 return dict(zip(numbers, payloads, strict=True))
         if len(rows) == 1:
             return {numbers[0]: self._convert_carefully(numbers[0], rows[0], texts[0])}
@@ -192,16 +196,16 @@ class CsvRows:
         except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
             return self._text.unreadable(number, text, str(error))
 
-    def _plain_converter(self) -> Callable[[list[list[str]]], list[bytes] | None]:
-        """Return a function that encodes rows column by column. It returns None or raises ValueError if some row needs
-        `_convert_carefully`.
+    def _plain_converter(self) -> Callable[[list[Any]], list[bytes] | None]:
+        """Return a function that encodes rows, given the cells of each column. It returns None or raises ValueError if
+        some row needs `_convert_carefully`.
 
         msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
         columns of a row that msgspec rejects or could misread.
         """
         columns, encode_lines = self._columns, msgspec.json.Encoder().encode_lines
         if self._options.spreadsheet or any(re.search(r'["\\\0-\x1f]', name) for name in columns):
-            return lambda rows: None
+            return lambda values: None
         classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
         plain = {
             index: (GenericAlias(list, classes[kind]), _MISREAD[classes[kind]])
@@ -216,15 +220,14 @@ class CsvRows:
         names = {f"cell_{index}": name for index, name in enumerate(columns)}
         record_class = msgspec.defstruct("Record", list(names), rename=names, gc=False)
 
-        def convert(rows: list[list[str]]) -> list[bytes] | None:
-            if (has_nullable_text or others) and not all(map(all, rows)):
+        def convert(values: list[Any]) -> list[bytes] | None:
+            if (has_nullable_text or others) and not all(map(all, values)):
                 return None
-            if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(rows))):
+            if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(values))):
                 return None
-            values: list[Any] = list(zip(*rows, strict=True))
             for index, (list_class, misread) in plain.items():
                 cells = "\n".join(values[index])
-                if misread.search(cells) or "." in cells and self._has_thousands_dot(index, cells):
+                if misread.search(cells) or _THREE_DECIMALS.search(cells) and self._has_thousands_dot(index, cells):
                     return None
                 values[index] = msgspec.convert(values[index], list_class, strict=False)
             for index, parse in others:
@@ -265,7 +268,8 @@ class CsvRows:
         names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
         header_location = f"line {self._text.line_number} ({self._delimiter.join(names)!r:.60})"
         if is_title(names, rows):
-            raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {_HEADER_ADVICE}")
+            advice = _HEADER_ADVICE + ", or pass delimiter=',' if it has only one column" * (len(names) == 1)
+            raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {advice}")
         if names and all(re.fullmatch(r"-?\d+[.,]\d+|-?\d{1,3}", name) for name in names):
             raise BadRequest(f"{header_location} has numbers instead of column names: {_HEADER_ADVICE}")
         names = [name or f"column_{number}" for number, name in enumerate(names, 1)]
@@ -276,6 +280,20 @@ class CsvRows:
                     "and columns=[...] to give each column a unique name"
                 )
         return names
+
+    def _split_unquoted(self, lines: list[str]) -> list[list[str]]:
+        """Return the cells of each column, or nothing unless every line is a row without quote marks that begins with
+        text. This takes half as long as the `csv` module.
+        """
+        delimiter, width = self._delimiter, self._width
+        text = delimiter.join(map(str.rstrip, lines, repeat("\r\n")))
+        if self._is_padded or '"' in text or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
+            return []
+        if set(map(str.count, lines, repeat(delimiter))) != {width - 1}:
+            return []
+        cells = text.split(delimiter)
+        columns = [cells[index::width] for index in range(width)]
+        return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
 
     def _split_whole_lines(self, lines: list[str]) -> list[Any]:
         """Return the cells of each line, or nothing unless every line is a complete row with text."""
@@ -315,12 +333,23 @@ class CsvRows:
                 del lines[1:]
                 yield self._unreadable(f"a quoted field is not closed properly ({error})")
             else:
-                if "".join(row).strip(BLANK) or self._is_quoted_blank(row):
+                if "".join(row).strip(BLANK) or self._is_empty_record(row):
                     yield row
 
-    def _is_quoted_blank(self, row: list[str]) -> bool:
-        """Whether a row without text is a record, as opposed to an empty row of a spreadsheet."""
-        return len(row) == self._width and '"' in self._row_lines[0]
+    def _is_empty_record(self, row: list[str]) -> bool:
+        """Whether a row without text is a record of missing values, as opposed to an empty row of a spreadsheet."""
+        line = self._row_lines[0]
+        if len(row) != self._width or not line.strip("\r\n\x1a"):
+            return False
+        if '"' in line or "" in self._options.nulls:
+            return True
+        if not self._has_skipped_row:
+            self._has_skipped_row = True
+            self._text.warn(
+                f"has rows in which every cell is empty, such as line {self._line}: they are skipped unless you pass "
+                "nulls=['']"
+            )
+        return False
 
     def _lines(self) -> Iterator[str]:
         lines = self._row_lines

@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import io
 import re
+from contextlib import suppress
+from functools import lru_cache
 from itertools import islice
 from typing import Any, BinaryIO, Collection, Iterator, Sequence
 
@@ -20,9 +22,21 @@ _FORMULA = re.compile(r"(?![-+]?[\d.,]*\d(?:[eE][-+]?\d+)?\Z)\s*[-+=@]|[\t\r]")
 _MAY_HAVE_FORMULA = re.compile(r"\0['\s]*[-+=@\t\r]")
 _NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
 """Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
+_PLAIN_CELL = r"""[-\d][-+.\deE]*|"(?![-+=@'"\s\ufeff])[^][,;|"\\]*(?<!\s)"|true|false"""
+_UNUSUAL_ROW = re.compile(rf"\n(?!\[(?:{_PLAIN_CELL})(?:,(?:{_PLAIN_CELL}|null))*\]\n|\Z)")
+"""Matches before a JSON array that begins with null, or has a cell that is nested, a formula or needs quotes."""
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 decode_rows = msgspec.json.Decoder(float_hook=msgspec.Raw).decode_lines
 """Decodes JSON Lines for `CsvWriter`. Fractions stay as they are written."""
+
+
+@lru_cache(maxsize=16)
+def decoder_for(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that raises ValueError for an object with any other field."""
+    renamed = {f"field_{index}": name for index, name in enumerate(names)}
+    fields = [(field, msgspec.Raw, None) for field in renamed]
+    return msgspec.json.Decoder(msgspec.defstruct("Row", fields, rename=renamed, forbid_unknown_fields=True, gc=False))
 
 
 def is_formula(cell: str) -> bool:
@@ -71,6 +85,15 @@ class CsvWriter:
         if empty_row in lines or self._delimiter == "\t" and re.search("[\r\n]", "".join(lines)):
             lines = list(map(self._format_row, zip(*columns, strict=True)))
         return "\r\n".join([*lines, ""])
+
+    def format_lines(self, names: Sequence[str], lines: bytes) -> bytes:
+        """Like `format_rows`, for rows in JSON Lines. It is faster if no cell needs more than its JSON text."""
+        with suppress(ValueError):  # msgspec does not accept every name for a field
+            arrays = _encode_lines(map(msgspec.structs.astuple, decoder_for(tuple(names)).decode_lines(lines)))
+            if self._delimiter in ",;\t|" and not _UNUSUAL_ROW.search("\n" + arrays.decode()):
+                table = bytes.maketrans(b",]", f"{self._delimiter}\r".encode())
+                return arrays.replace(b",null", b",").translate(table, b'["')
+        return self.format_rows(names, decode_rows(lines)).encode()
 
     def read_back(self, file: BinaryIO) -> Iterator[Rows]:
         """Read the rows of a file that a writer with the same settings has written."""

@@ -166,7 +166,9 @@ class FileSource:
                     self._line_jumps[index] = line
                 next_line = line and (lines[-1] if is_consecutive else line) + 1
             records += values
-            payloads = [record.raw if isinstance(record, Unreadable) else record for record in values]
+            payloads: list[Any] = values
+            if Unreadable in map(type, values):
+                payloads = [record.raw if isinstance(record, Unreadable) else record for record in values]
             size += sum(map(len, payloads))
             for payload in payloads:
                 checksum = zlib.crc32(payload, checksum + 1)

@@ -59,7 +59,7 @@ class Files(FileConnector):
         quoting: Whether quote marks enclose CSV cells (True) or are text (False). By default they enclose cells, except
             in a tab-separated file that is valid only without quoting.
         nulls: The texts that mean a missing value in CSV files, such as `["NA"]`. In a string column, a quoted cell is
-            never missing.
+            never missing. With `""` among them, a row that has only delimiters is read instead of being skipped.
         columns: The column names for CSV files that have no header.
         types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
             unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint

@@ -69,7 +69,7 @@ class TextFile:
         self.encoding = _detect_encoding(head, encoding)
         self._may_be_utf8 = not codecs.lookup(self.encoding).name.startswith("utf")
         if encoding and not _is_same_encoding(self.encoding, encoding) and not head.startswith(_MARKS):
-            self._warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
+            self.warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
         self.is_sample_complete = len(head) < SAMPLE_BYTES
         self.line_number = 0
@@ -103,9 +103,9 @@ class TextFile:
         with suppress(UnicodeError):
             if line.encode(self.encoding, "surrogateescape").decode() != line:
                 self._may_be_utf8 = False
-                self._warn(f"looks like UTF-8 in line {number}, but is read with encoding={self.encoding!r}")
+                self.warn(f"looks like UTF-8 in line {number}, but is read with encoding={self.encoding!r}")
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         logging.getLogger("palm.client").warning("%s %s", self.name, text)
 
     def tell(self) -> Any:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
-from functools import lru_cache
 from itertools import chain
-from typing import Any, BinaryIO, Callable, ContextManager, Iterator, Sequence
+from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
 
 import msgspec
 
-from palm.connectors.csv_writer import CsvWriter, Rows, decode_rows
+from palm.connectors.csv_writer import CsvWriter, Rows, decode_rows, decoder_for
 from palm.connectors.parquet import read_parquet
 from palm.connectors.read_options import Format
 from palm.errors import ResultRejected
@@ -86,12 +85,6 @@ def write_file(
                 yield from read_parquet(existing, types)
         yield from typed_batches(parts, types)
 
-    def csv_batches() -> Iterator[Rows]:
-        if open_existing is not None:
-            with open_existing() as existing:
-                yield from csv.read_back(existing)
-        yield from map(decode_rows, _batches_of_lines(parts))
-
     if format == "parquet":
         from palm.connectors.parquet_writer import choose_schema, write_parquet  # imports pyarrow
 
@@ -102,8 +95,12 @@ def write_file(
                 shutil.copyfileobj(lines, file)
     elif names := _column_names(csv, open_existing, parts):
         file.write(csv.format_header(names).encode())
-        for rows in csv_batches():
-            file.write(csv.format_rows(names, rows).encode())
+        if open_existing is not None:
+            with open_existing() as existing:
+                for rows in csv.read_back(existing):
+                    file.write(csv.format_rows(names, rows).encode())
+        for batch in _batches_of_lines(parts):
+            file.write(csv.format_lines(names, batch))
 
 
 def _column_names(csv: CsvWriter, open_existing: Opener | None, parts: Sequence[Opener]) -> list[str]:
@@ -113,19 +110,12 @@ def _column_names(csv: CsvWriter, open_existing: Opener | None, parts: Sequence[
         with open_existing() as existing:
             names = dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), [])))
     for lines in _batches_of_lines(parts):
+        names = names or dict.fromkeys(decode_rows(lines[: lines.index(b"\n")])[0])
         try:  # much faster than decoding the rows
-            _decoder_for(tuple(names)).decode_lines(lines)
+            decoder_for(tuple(names)).decode_lines(lines)
         except ValueError:
             names |= dict.fromkeys(chain.from_iterable(decode_rows(lines)))
     return list(names)
-
-
-@lru_cache(maxsize=16)
-def _decoder_for(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
-    """Return a decoder that raises ValueError for an object with any other field."""
-    renamed = {f"field_{index}": name for index, name in enumerate(names)}
-    fields = [(field, msgspec.Raw, None) for field in renamed]
-    return msgspec.json.Decoder(msgspec.defstruct("Row", fields, rename=renamed, forbid_unknown_fields=True, gc=False))
 
 
 def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:

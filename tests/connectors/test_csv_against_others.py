@@ -8,6 +8,7 @@ from decimal import Decimal
 from unittest import mock
 
 import duckdb
+import msgspec
 import psycopg
 import pytest
 from hypothesis import given
@@ -15,7 +16,8 @@ from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
 from palm.connectors import file_source
-from palm.connectors.csv_writer import CsvWriter
+from palm.connectors.csv_rows import CsvRows
+from palm.connectors.csv_writer import CsvWriter, decode_rows
 from palm.named_jobs.unreadable import Unreadable
 from tests.connectors.generation import generated
 from tests.connectors.test_reading_files import read
@@ -100,6 +102,57 @@ def test_other_delimiters_in_a_comma_separated_file_are_text(path, other, count,
     rows = [dict(zip(names, [str(n), other.join("x" * (count + 1))], strict=True)) for n in range(length)]
     path.write_text("".join(",".join(row) + "\n" for row in [names, *map(dict.values, rows)]))
     assert rows_of(path) == rows
+
+
+@generated(60)
+@given(st.lists(st.text("x ,\t\xa0\ufeff\x1a\r\n", max_size=4), max_size=4), st.sampled_from(["a", "a,b", "a, b"]))
+def test_lines_without_quote_marks_are_split_as_by_the_csv_module(path, lines, header):
+    path.write_bytes("\n".join([header, *lines]).encode())
+    with mock.patch.object(CsvRows, "_split_unquoted", return_value=[]):
+        expected = rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8")
+    assert rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8") == expected
+
+
+@generated(60)
+@given(st.sampled_from(["a", "a;b", "a|b", "a\tb"]), st.lists(st.text('x ,"\n', max_size=3), min_size=1, max_size=4))
+def test_a_single_column_of_the_csv_module_is_read(path, name, cells):
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([cell] for cell in [name, "x", *cells])
+    expected = [{name: cell} for cell in ["x", *cells]]
+    assert rows_of(path, nulls=[""]) == expected
+
+
+@generated(30)
+@given(DELIMITERS, st.lists(st.lists(st.sampled_from([None, "x"]), min_size=2, max_size=2), max_size=4))
+def test_a_row_of_nulls_is_read_or_reported_with_the_option(path, caplog, delimiter, rows):
+    with path.open("w", newline="") as file:
+        csv.writer(file, delimiter=delimiter).writerows(["ab", *rows])
+    caplog.clear()
+    assert rows_of(path, nulls=[""]) == [{"a": a, "b": b} for a, b in rows] and not caplog.text
+    assert len(rows_of(path)) == sum(map(any, rows))
+    assert ("nulls=['']" in caplog.text) == ([None, None] in rows)
+
+
+CELLS = (
+    st.text("x", min_size=1)
+    | st.text("xé1 ,;|\t\"\\\n[]=-'\xa0\ufeff\x1a", max_size=2)
+    | st.sampled_from([None, True, "null", ",null", [1], [], {"a": 1}])
+    | st.integers()
+    | st.floats(allow_nan=False, allow_infinity=False)
+)
+
+
+@generated(150)
+@given(
+    st.lists(st.dictionaries(st.sampled_from("ab"), CELLS), min_size=1, max_size=2),
+    st.sampled_from(",;\t|x."),
+    st.booleans(),
+)
+def test_json_lines_are_written_like_their_decoded_rows(rows, delimiter, spreadsheet):
+    lines = msgspec.json.Encoder().encode_lines(rows)
+    fast, plain = (CsvWriter(delimiter, spreadsheet=spreadsheet) for _ in range(2))
+    assert fast.format_lines("ab", lines) == plain.format_rows("ab", decode_rows(lines)).encode()
+    assert fast.formula == plain.formula
 
 
 @pytest.fixture

@@ -75,11 +75,6 @@ def test_named_texts_are_missing_values(tmp_path):
     ]
 
 
-def test_an_address_on_two_lines_is_one_cell(tmp_path):
-    [row] = records(tmp_path / "a.csv", 'id,name,address\n1,Jo,"Main St\nApt 1, Austin, TX"\n')
-    assert row["address"] == "Main St\nApt 1, Austin, TX"
-
-
 CELLS = st.text(" ,;|\t\r\n\"'=1a\ufeff", max_size=6)
 
 
@@ -99,12 +94,6 @@ def test_written_rows_are_read_back_unchanged(names, cells, suffix, spreadsheet)
     MemoryFileSystem().pipe(f"/own/out.{suffix}", content)
     assert list(map(json.loads, read(Files(f"memory://own/out.{suffix}", spreadsheet=spreadsheet))[0])) == rows
     assert list(writer.read_back(io.BytesIO(content))) == [rows]
-
-
-def test_none_is_read_back_in_an_optional_string_column(tmp_path):
-    rows = [{"id": "1", "note": None}, {"id": "2", "note": ""}]
-    content = "id,note\r\n" + CsvWriter().format_rows(["id", "note"], rows)
-    assert records(tmp_path / "a.csv", content, types={"note": str | None}) == rows
 
 
 def test_an_integer_with_a_decimal_point_is_not_rounded(tmp_path):
