@@ -15,6 +15,7 @@ from palm.core.reduction.folding import Folding
 from palm.core.server.fast_path import ServerFastPath
 from palm.core.server.forwarder import Forwarder
 from palm.net.threads import executor
+from palm.net.threads.coroutine_loop import CoroutineLoop
 from palm.net.threads.shared_loop import SharedLoop
 from palm.runtime.fast_path import IdleFastPath
 from palm.runtime.user_code.envelope import CURRENT, Envelope
@@ -29,7 +30,7 @@ SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and 
     "borrowed loop": [(SharedLoop, "borrow")],
     "unchecked bytes": [(Outcomes, "passes_bytes_through")],
 }
-NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush"]
+NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush", "held outcome"]
 ON: set[str] = set(NAMES)
 USED: Counter[str] = Counter()
 EXECUTIONS: list[list] = []
@@ -57,6 +58,14 @@ def install(patch) -> None:
         is_flush = getattr(callback, "__name__", "") == "deliver"
         (flush if is_flush else send)(self, callback)
 
+    def start_coroutines(self, run, items, report, wake, within):
+        def report_and_wake(index, outcome):
+            report(index, outcome)
+            if not hold(index < len(items) - 1):
+                wake()
+
+        return start(self, run, items, report_and_wake, wake, within)
+
     for name, methods in SHORTCUTS.items():
         for owner, method in methods:
             patch(owner, method, switched(name, getattr(owner, method)))
@@ -67,6 +76,8 @@ def install(patch) -> None:
     patch(Folding, "open_keys", lambda *arguments: open_keys(*arguments) if "waiting table" in ON else 0)
     patch(fold.FoldCall, "_report_all_but_last", lambda call: USED.update(["waiting table"]) or wait(call))
     patch(executor.ThreadExecutor, "_call_on_loop", call_on_loop)
+    start, hold = CoroutineLoop.start, switched("held outcome", bool)
+    patch(CoroutineLoop, "start", start_coroutines)
     patch(executor, "FLUSH_INTERVAL_NS", 0)
     patch(fold, "MIN_KEYS_TO_WAIT", 1)
     patch(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)

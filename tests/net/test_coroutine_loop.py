@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextvars import ContextVar
 
 import pytest
@@ -12,7 +13,7 @@ from palm.net.threads.executor import ThreadExecutor
 MARK = ContextVar("mark", default=None)
 
 
-def outcomes_of(run, count: int, within: int | None = None, task_factory=None) -> list:
+def outcomes_of(run, count: int, within: int | None = None, task_factory=None, on_done=lambda: None) -> list:
     async def main():
         executor, outcomes, over = ThreadExecutor(asyncio.get_running_loop(), "test"), {}, asyncio.Event()
         reported = []
@@ -21,6 +22,7 @@ def outcomes_of(run, count: int, within: int | None = None, task_factory=None) -
             asyncio.get_running_loop().set_task_factory(task_factory)
 
         def done(index, outcome):
+            on_done()
             reported.append(index)
             outcomes[index] = outcome
             if len(outcomes) == count:
@@ -95,6 +97,24 @@ def test_coroutine_that_cancels_its_task_and_returns_keeps_its_outcome() -> None
         return index
 
     assert outcomes_of(run, 3) == [0, 1, 2]
+
+
+def test_coroutines_cancelled_before_they_start_get_none() -> None:
+    async def run(index):
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        return index
+
+    assert outcomes_of(run, 3) == [0, None, None]
+
+
+def test_outcome_is_delivered_while_a_later_coroutine_blocks_the_loop() -> None:
+    delivered = threading.Event()
+
+    async def run(index):
+        return index and delivered.wait(60)
+
+    assert outcomes_of(run, 2, on_done=delivered.set) == [0, True]
 
 
 def test_time_limit_applies_to_each_coroutine() -> None:

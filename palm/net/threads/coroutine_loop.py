@@ -51,10 +51,14 @@ class CoroutineLoop:
         run: Callable[[Any], Awaitable[Any]],
         items: Sequence[Any],
         report: Callable[[int, Any], None],
+        flush: Callable[[], None],
         within: int | None,
     ) -> CancelItems:
-        """Do as `Executor.execute_async` does, but call `report` on this loop's thread. May be called on any thread."""
-        batch = _Batch(run, items, report, within, self._batches)
+        """Do as `Executor.execute_async` does, but call `report` on this loop's thread. May be called on any thread.
+
+        `flush` is called after `report`, but only once for the coroutines that finish while others are yet to start.
+        """
+        batch = _Batch(run, items, report, flush, within, self._batches)
         # The caller may be handling an earlier coroutine's outcome, in a copy of that coroutine's context.
         self._loop.call_soon_threadsafe(batch.start, context=Context())
 
@@ -84,40 +88,53 @@ class _Batch:
         run: Callable[[Any], Awaitable[Any]],
         items: Sequence[Any],
         report: Callable[[int, Any], None],
+        flush: Callable[[], None],
         within: int | None,
         active: set[_Batch],
     ) -> None:
         self.tasks: dict[asyncio.Task[None], int] = {}
-        """The unfinished tasks, each with the index of its item."""
+        """The tasks that may be unfinished, each with the index of its item."""
         self._run = run if within is None else partial(_run_within, run, within)
         self._items = items
         self._unstarted = set(range(len(items)))
         self._report = report
+        self._flush = flush
         self._active = active
 
     def start(self) -> None:
-        create_task = asyncio.get_running_loop().create_task
-        for index in range(len(self._items)):
-            task = create_task(self._run_item(index))
-            task.add_done_callback(self._on_task_done)
-            self.tasks[task] = index
+        loop = asyncio.get_running_loop()
+        self.tasks = {loop.create_task(self._run_item(index)): index for index in range(len(self._items))}
         self._active.add(self)
+        loop.call_soon(self._on_started)
 
     def cancel(self, only: Callable[[int], bool] | None) -> None:
         for task, index in self.tasks.items():
             if only is None or only(index) and not task.cancelling():
                 task.cancel()
 
+    def _on_started(self) -> None:
+        """Watch the tasks that have not finished in their first step. A done callback costs as much as a step."""
+        self._flush()
+        self.tasks = {task: index for task, index in self.tasks.items() if not task.done() or index in self._unstarted}
+        for task in self.tasks:
+            task.add_done_callback(self._on_task_done)
+        if not self.tasks:
+            self._active.remove(self)
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         index = self.tasks.pop(task)
         if index in self._unstarted:  # the task was cancelled first
+            self._unstarted.remove(index)
             self._report(index, None)
+            self._flush()
         if not self.tasks:
             self._active.remove(self)
 
     async def _run_item(self, index: int) -> None:
         self._unstarted.remove(index)
         self._report(index, await self._run(self._items[index]))
+        if not self._unstarted:
+            self._flush()
 
 
 async def _run_within(run: Callable[[Any], Awaitable[Any]], within: int, item: Any) -> Any:
