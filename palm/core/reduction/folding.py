@@ -175,7 +175,7 @@ class Folding:
         """The partial results, in order of sequence number. New messages are only ever added to the last partial
         result.
         """
-        self._code = code
+        self._code = code[:]  # a plain tuple is unpacked several times faster
         self._every = every
         self._limit_bytes = limit_bytes
         self._next = self._stop = 0
@@ -189,9 +189,10 @@ class Folding:
         """
         if sequence == self._next < self._stop:
             partial = self.partials[-1]
+            size_bytes = len(payloads[0]) if len(payloads) == 1 else sum(map(len, payloads))
             if (
                 partial.size_bytes <= self._limit_bytes
-                and partial.size_bytes + sum(map(len, payloads)) <= PAYLOAD_CEILING_BYTES
+                and partial.size_bytes + size_bytes <= PAYLOAD_CEILING_BYTES
                 and len(partial.values) < MAX_KEYS
             ):
                 return self._add_to(partial, sequence, payloads)
