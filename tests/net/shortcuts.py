@@ -18,8 +18,10 @@ from palm.net.threads import executor
 from palm.net.threads.coroutine_loop import CoroutineLoop
 from palm.net.threads.shared_loop import SharedLoop
 from palm.runtime.fast_path import IdleFastPath
+from palm.runtime.run_queue import RunQueue
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.runtime.user_code.queues import fold
+from palm.runtime.user_code.queues.direct_queue import DirectCall
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import Outcomes
 
@@ -30,7 +32,7 @@ SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and 
     "borrowed loop": [(SharedLoop, "borrow")],
     "unchecked bytes": [(Outcomes, "passes_bytes_through")],
 }
-NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush", "held outcome"]
+NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush", "held outcome", "preemption"]
 ON: set[str] = set(NAMES)
 USED: Counter[str] = Counter()
 EXECUTIONS: list[list] = []
@@ -66,6 +68,10 @@ def install(patch) -> None:
 
         return start(self, run, items, report_and_wake, wake, within)
 
+    def finish_as_if_slow(self, accepted, count, run_count, *arguments, **options):
+        finish(self, accepted, count, run_count, *arguments, **options)
+        return preempt(run_count and self.started > 1 and self.capacity.is_plain)
+
     for name, methods in SHORTCUTS.items():
         for owner, method in methods:
             patch(owner, method, switched(name, getattr(owner, method)))
@@ -78,6 +84,8 @@ def install(patch) -> None:
     patch(executor.ThreadExecutor, "_call_on_loop", call_on_loop)
     start, hold = CoroutineLoop.start, switched("held outcome", bool)
     patch(CoroutineLoop, "start", start_coroutines)
+    finish, preempt = RunQueue.finish, switched("preemption", bool)
+    patch(RunQueue, "finish", finish_as_if_slow)
     patch(executor, "FLUSH_INTERVAL_NS", 0)
     patch(fold, "MIN_KEYS_TO_WAIT", 1)
     patch(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
@@ -112,7 +120,12 @@ def prepare_server() -> None:
         mark_unwanted(*arguments)
         time.sleep(0.005)  # lets the function see its cancellation and return, as a thread switch here would
 
+    def pause_and_withdraw(call):
+        time.sleep(0.001)  # lets the function's thread skip some of the messages first
+        withdraw(call)
+
     install(setattr)
+    withdraw, DirectCall.withdraw = DirectCall.withdraw, pause_and_withdraw
     mark_unwanted, Invocation.mark_unwanted = Invocation.mark_unwanted, mark_and_pause
     threading.setprofile(_record)
     sys.setprofile(_record)

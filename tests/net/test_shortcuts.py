@@ -81,7 +81,7 @@ class Function(NamedTuple):
 def generate_functions(rng: random.Random) -> list[Function]:
     """Return every body as a plain function without options, and every other form with a random body and option."""
     forms = ["plain", "async", "async, waiting", "generator", "async generator", "batch"]
-    shapes = [("plain", body, "") for body in BODIES] + [("async, waiting", "helper", "")]
+    shapes = [("plain", body, "") for body in BODIES] + [(form, "helper", "") for form in forms[1:3]]
     shapes += [(form, rng.choice(list(BODIES)[: 3 if "async g" in form else 4]), rng.choice(OPTIONS)) for form in forms]
     return [Function(f"generated_{number}", *shape) for number, shape in enumerate(shapes)]
 
