@@ -27,7 +27,7 @@ ROUND_S = 900.0
 """The timeout for one round, generous enough for a slow machine."""
 
 LINE_S = 180.0
-"""The timeout for a process to get ready, or to finish a round of `Fleet.rounds`."""
+"""The timeout for a process to get ready."""
 
 
 class Fleet:
@@ -109,7 +109,7 @@ class Fleet:
 
         def next_value() -> Any:
             print(file=process.stdin, flush=True)
-            return json.loads(_first_line(process))
+            return json.loads(_first_line(process, ROUND_S))
 
         return next_value
 
@@ -160,9 +160,9 @@ def _environment() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if not key.startswith("PALM_")}
 
 
-def _first_line(process: subprocess.Popen[str]) -> str:
+def _first_line(process: subprocess.Popen[str], timeout_s: float = LINE_S) -> str:
     assert process.stdout is not None
-    watchdog = Timer(LINE_S, process.kill)
+    watchdog = Timer(timeout_s, process.kill)
     watchdog.start()
     try:
         line = process.stdout.readline()
