@@ -60,11 +60,6 @@ class Streamer(RegisteredServer):
             yield word
             time.sleep(INTERVAL_S)
 
-    def emit_and_raise(self, message):
-        yield b"a"
-        time.sleep(INTERVAL_S)
-        raise ValueError("as asked")
-
     def emit_at_once(self, message):
         for number in range(int(message)):
             yield b"%d" % number
@@ -172,16 +167,6 @@ def test_lost_results_arrive_with_the_final_answer() -> None:
         assert received == WORDS
 
 
-def test_error_is_raised_after_earlier_results() -> None:
-    with simulate(Streamer, name="streamer") as sim:
-        results = sim.client().stream("streamer.emit_and_raise", b"")
-        assert next(results) == b"a"
-        with pytest.raises(HandlerFailed, match="as asked"):
-            next(results)
-        assert list(results) == []
-        assert (results.job.ledger.sent, results.job.ledger.failed) == (1, 1)
-
-
 class Steps:
     """The payload has one step for each stage: the number of results, and the ending of the path that fails."""
 
@@ -235,8 +220,10 @@ def test_pipeline_streams_what_nested_local_generators_would(kind: type) -> None
             route = rng.choices(["plain", "awaiting", "child", "retried", "batched"], k=rng.randint(1, 3))
             steps = [f"{rng.choice([0, 1, 2, 3, 3])}!{rng.choice('p012n')}" for _ in route]
             message = ",".join(steps).encode() + b" p"
-            streamed = read(client.stream([f"stage.{name}" for name in route], message))
-            assert streamed == read(local(message, len(route))), (route, message)
+            results = client.stream([f"stage.{name}" for name in route], message)
+            expected = read(local(message, len(route)))
+            assert read(results) == expected and list(results) == [], (route, message)
+            assert (results.job.ledger.sent, results.job.ledger.failed) == (1, str in map(type, expected))
 
 
 class Fork(palm.SourceServer):
