@@ -17,6 +17,7 @@ from palm.core.text.names import check_name
 from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
 from palm.tasks.names import is_dotted_name
+from palm.tasks.pickling import accept_older_pickles
 from palm.tasks.states import TaskState
 from palm.wire.failure import shorten
 
@@ -50,6 +51,7 @@ class TaskTry:
     started_at: float | None = None
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskInfo:
     """The state of a task at one moment. Times are in seconds since the Unix epoch.

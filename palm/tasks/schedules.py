@@ -20,6 +20,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.pickling import accept_older_pickles
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
 from palm.tasks.table import insert
@@ -70,6 +71,7 @@ _NICKNAMES = {
 log = logging.getLogger("palm.server")
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Schedule:
     """A cron schedule in the journal.
