@@ -49,11 +49,9 @@ from palm.sim.processor import FREE, Costs
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seeds:
     pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(integer(0, 2**63 - 1), min_items=1))] = (1,)
-    """The random seeds with which the scenario is always run. The `palm simulate` command uses the first seed in the
-    list by default.
-    """
+    """The default seeds. pytest runs all of them, and `palm simulate` the first."""
     sweep: Annotated[int, FieldKey("sweep", integer(0, 1_000_000))] = 0
-    """The number of additional random seeds to try when the scenario is run with many seeds (a "sweep")."""
+    """The number of seeds that `palm simulate --base` derives from a commit id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -37,7 +37,7 @@ class Task(_Handle):
     """A background task in the journal. Get one from `Client.enqueue` or `Client.task`.
 
     The handle holds only the id, so every use reads the journal. Every use raises `NoSuchTask` if the task does not
-    exist or has expired, and `JournalError` if the journal fails.
+    exist, as after its `keep` has passed, and `JournalError` if the journal fails.
 
     Attributes:
         id: The task's id. Any process can pass it to `Client.task`, and the function sees it as `self.message.id`.

@@ -66,7 +66,8 @@ class TaskInfo:
         started_at: When a dispatcher last claimed the task, or None.
         finished_at: When the task ended, or None.
         expires_at: When a finished task will be deleted, or None.
-        attempts: How often a dispatcher has claimed the task, including for retries.
+        attempts: How often a dispatcher has claimed the task, including for retries. The stages of a pipeline count as
+            one attempt.
         error: The exception that `result` raises for a failed task, or None.
         tries: The tries that have ended, oldest first, including those before a replay.
         key: The task's `key`, or None.

@@ -255,7 +255,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The journal has no such task. It was never enqueued, or has expired or been deleted. */
+    /** The journal has no such task. It was never enqueued, was deleted, or is past its keep time. */
     public static class NoSuchTask extends PalmException {
         NoSuchTask(String text, boolean definite) {
             super(text, definite);
