@@ -72,11 +72,9 @@ class IdleTime:
         if not self._has_been_quiet() or until_ns - kernel.now < MIN_SKIP_NS:
             return
         # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
-        kernel.run_until(
-            lambda: is_done() or self._next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS
-        )
+        kernel.run_until(lambda: is_done() or self.next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS)
         task_ns = self._next_task_ns()
-        duration = min(until_ns, task_ns, self._next_timer_ns()) - MARGIN_NS - kernel.now
+        duration = min(until_ns, task_ns, self.next_timer_ns()) - MARGIN_NS - kernel.now
         if duration >= MIN_SKIP_NS and self._has_been_quiet() and not is_done() and not self._has_work():
             self._jump(duration)
         self._quiet_since_ns = kernel.now
@@ -87,7 +85,8 @@ class IdleTime:
             self._activity, self._quiet_since_ns = activity, self._kernel.now
         return self._kernel.now - self._quiet_since_ns >= QUIET_NS
 
-    def _next_timer_ns(self) -> int:
+    def next_timer_ns(self) -> int:
+        """Return the time of the next event that is not part of the protocol's routine."""
         return min((when for when, call in self._kernel.pending() if not self._is_routine(call)), default=FOREVER)
 
     def _is_routine(self, call: object) -> bool:

@@ -16,12 +16,17 @@ _KINDS_BY_CLIENT = {
 _KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "redis", 3306: "sql", 5432: "postgres"}
 
 
+def wanted_kind(port: int) -> str | None:
+    """Return the kind of service that the calling code expects, judging by its client library or else by the port."""
+    client_kinds = (_KINDS_BY_CLIENT[package] for package in calling_packages() if package in _KINDS_BY_CLIENT)
+    return next(client_kinds, _KINDS_BY_PORT.get(port))
+
+
 def no_service_at(host: str, port: int, directory: Directory | None) -> str:
     """Return the error message for connecting to an address where no simulated service listens, with advice that
     depends on the client library in use.
     """
-    client_kinds = (_KINDS_BY_CLIENT[package] for package in calling_packages() if package in _KINDS_BY_CLIENT)
-    kind = next(client_kinds, _KINDS_BY_PORT.get(port))
+    kind = wanted_kind(port)
     if kind in ("sql", "postgres"):
         return DATABASE if kind == "sql" else POSTGRES
     known = [] if directory is None else [service.name for service in directory.services.values()]

@@ -131,6 +131,8 @@ class Directory:
         self.thread = threading.current_thread()
         self.services: dict[tuple[str, int], Service] = {}
         """The services, by IP address and port."""
+        self.on_missing: Callable[[str, int], None] = lambda host, port: None
+        """Called when a client asks for an address without a service. It may add one."""
         self._addresses = {"localhost": LOOPBACK, "::1": LOOPBACK}
         self._no_proxy: dict[str, str | None] = {}
         _open.append(self)
@@ -150,6 +152,12 @@ class Directory:
 
     def find(self, host: str, port: int) -> Service | None:
         return self.services.get((self.address_of(host), port))
+
+    def reach(self, host: str, port: int) -> Service | None:
+        """Return the service for a client that is about to connect."""
+        if port and self.find(host, port) is None:
+            self.on_missing(self.name_of(host).lower().rstrip("."), port)
+        return self.find(host, port)
 
     def close(self) -> None:
         if self in _open:

@@ -76,6 +76,8 @@ def resolve(host: Any, port: Any) -> list[tuple[Any, ...]]:
     """
     name, number = os.fsdecode(host or LOOPBACK), int(port or 0)
     directory = _directory()
+    if directory is not None:
+        directory.reach(name, number)
     address = name if directory is None else directory.address_of(name)
     if directory is None or not any(address == at and number in (0, on) for at, on in directory.services):
         raise _refused(no_service_at(name, number, directory))
@@ -113,7 +115,7 @@ class SimSocket:
     def connect(self, address: tuple[Any, ...]) -> None:
         directory = _directory() or _directory_of_test()
         host, port = os.fsdecode(address[0]), int(address[1])
-        service = None if directory is None else directory.find(host, port)
+        service = None if directory is None else directory.reach(host, port)
         if directory is None or service is None:
             raise _refused(no_service_at(host if directory is None else directory.name_of(host), port, directory))
         self._connection, self._peer = Connection(service), (directory.address_of(host), port)
@@ -304,7 +306,7 @@ def _getaddrinfo(real: Callable[..., Any]) -> Callable[..., Any]:
             directory is not None
             and isinstance(host, str)
             and str(port).isdecimal()
-            and directory.find(host, int(port))
+            and directory.reach(host, int(port))
         ):
             return [(socket.AF_INET, socket.SOCK_STREAM, _SIMULATED_TCP, "", (directory.address_of(host), int(port)))]
         return real(host, port, *args, **kwargs)

@@ -225,7 +225,7 @@ class Search:
         if (late.point.fault, late.point.kind) != ("delay", START):
             return
         for step, phase, site, _ in run.opportunities:
-            if step.execution is late.step.execution or step.at_ns >= late.until_ns or not _is_midway(step, phase):
+            if step.execution is late.step.execution or step.at_ns >= late.until_ns or not is_midway(step, phase):
                 continue
             group = StaggerGroup(first.group, site)
             if (rank := self._pair_counts[group]) < MAX_STAGGERS and step.outcome != STORE_NOT_READY:
@@ -282,7 +282,7 @@ class StaggerGroup(PairGroup):
     """Two delays that count as one fault point: at the start of one function, and at a step of another."""
 
 
-def _is_midway(step: Step, phase: Phase) -> bool:
+def is_midway(step: Step, phase: Phase) -> bool:
     """Return whether this is the one moment chosen between an effect of a function call and whatever it does next."""
     if step.execution is None or step.kind in (START, RETURN):
         return False

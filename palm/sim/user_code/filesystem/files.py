@@ -252,7 +252,7 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
         arguments = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
         folders = kwargs.get("dir_fd", kwargs.get("src_dir_fd")), kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))
         paths = [
-            os.fsdecode(path) if folders[index] is None else _in_folder(folders[index], path)
+            os.fsdecode(path) if folders[index] is None else path_in_folder(folders[index], path)
             for index, path in enumerate(arguments)
             if index in changed and _is_path(path)
         ]
@@ -265,7 +265,7 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
     return in_user_code(operation, real)
 
 
-def _in_folder(folder: Any, path: Any) -> str:
+def path_in_folder(folder: Any, path: Any) -> str:
     """Return the full path for `path`, which is relative to the directory file descriptor `folder`. `shutil.rmtree`
     passes paths in this form.
     """

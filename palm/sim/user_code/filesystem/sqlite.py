@@ -39,6 +39,9 @@ _MAX_SHOWN_CHARACTERS = 200
 _FIRST_WORD = re.compile(r"(?:\s+|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
 _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
+relocate: Callable[[Any, bool], Any] | None = None
+"""If set, it receives the `database` and `uri` arguments of `connect`, and returns the database to open instead."""
+
 
 def install(patches: Patches) -> None:
     """Replace `sqlite3.connect`."""
@@ -63,7 +66,9 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
             "uri",
         )
         options = dict(zip(names, args, strict=False), **kwargs)
-        path = _path_of(database, options.get("uri", False))
+        if relocate is not None:
+            database = relocate(database, options.get("uri", False))
+        path = path_of(database, options.get("uri", False))
         if path:
             for suffix in ("", "-journal", "-wal", "-shm"):
                 prepare_change(path + suffix)
@@ -82,7 +87,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
     return connect
 
 
-def _path_of(database: Any, is_uri: bool) -> str:
+def path_of(database: Any, is_uri: bool) -> str:
     """Return the absolute path of a database, or "" if it is in memory."""
     name = os.fsdecode(database)
     if is_uri and name.startswith("file:"):

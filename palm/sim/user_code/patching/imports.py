@@ -16,6 +16,7 @@ from types import ModuleType
 from palm.sim.user_code.user_files import is_library, is_user_file
 
 Load = Callable[[Callable[[], None]], None]
+LoadNamed = Callable[[str, Callable[[], None]], None]
 _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)
 
 
@@ -23,13 +24,11 @@ class Imports(MetaPathFinder):
     """An import hook that lets the sandbox wrap the loading of certain modules.
 
     The modules in `names` are loaded through the `load` callback, C extensions through `load_in_c`, and the user's
-    modules through `load_users`. Each callback receives a function that performs the actual import. This finder must be
-    first in `sys.meta_path`.
+    modules through `load_users`. Each callback receives a function that performs the actual import. This finder asks
+    the finders that follow it in `sys.meta_path`.
     """
 
-    def __init__(
-        self, names: Collection[str], load: Load, load_in_c: Load, load_users: Callable[[str, Callable[[], None]], None]
-    ) -> None:
+    def __init__(self, names: Collection[str], load: LoadNamed, load_in_c: Load, load_users: LoadNamed) -> None:
         self._load_users = load_users
         self._names = names
         self._load = load
@@ -38,11 +37,11 @@ class Imports(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        others = (finder for finder in sys.meta_path if finder is not self)
+        others = sys.meta_path[sys.meta_path.index(self) + 1 :]
         spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
         if spec is not None and spec.loader is not None:
             if fullname in self._names:
-                spec.loader = _Within(spec.loader, self._load)
+                spec.loader = _Within(spec.loader, partial(self._load, fullname))
             elif isinstance(spec.loader, ExtensionFileLoader) or _needs_real_dates(spec):
                 spec.loader = _Within(spec.loader, self._load_in_c)
             elif spec.has_location and is_user_file(spec.origin or "<none>"):
