@@ -28,6 +28,8 @@ SUBCOMMANDS: Final = {
     "demo": "start a temporary cluster, analyse the Python standard library with it and check the results",
     "registry": "run an in-memory, etcd-compatible registry for development and tests",
     "gateway": "serve the cluster's functions over HTTP, with a monitoring dashboard",
+    "check": "find races and lost effects in a server without writing a test "
+    "(exit code: 0 no error, 1 errors, 2 nothing could be checked)",
     "simulate": "run scenario files in the simulator or on real processes "
     "(exit code: 0 all checks hold, 1 a check is broken, 2 inconclusive, 3 the run could not be performed)",
     "scenario": "validate scenario files, or print their JSON Schema",

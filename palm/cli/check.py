@@ -1,0 +1,140 @@
+"""`palm check`: finds races and lost effects in a server, by comparing it with its own serial behaviour."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, TextIO
+
+from palm.cli.loading import program_of
+from palm.cli.options import add_json_option, seconds, whole_number
+from palm.cli.output import print_error, print_notice, print_text
+from palm.cli.parser import CommandParser
+from palm.errors import BadRequest, PalmError
+from palm.testing.checker import accepted
+from palm.testing.checker.calls import Call, Workload
+from palm.testing.explorer.plan import Plan
+
+if TYPE_CHECKING:
+    from palm.testing.checker.trials import Trials
+
+PASSED, FAILED, NOTHING_CHECKED = 0, 1, 2
+
+
+def add_arguments(parser: CommandParser) -> None:
+    add = parser.add_argument
+    add("target", metavar="SERVER", help="server.py, server.py:Class or module:Class")
+    for option, purpose in (
+        ("--call", "example call, used instead of generated arguments"),
+        ("--before", "call that creates state at the start of every run"),
+    ):
+        add(option, nargs=2, action="append", default=[], metavar=("FUNCTION", "JSON"), help=f"{purpose} (repeatable)")
+    add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
+    add("--budget", type=seconds, default=60.0, metavar="S", help="seconds of CPU time (default: %(default)g)")
+    runs = whole_number(1, sys.maxsize, "a number above 0")
+    add("--max-runs", type=runs, default=sys.maxsize, metavar="N", help="stop after this many runs")
+    add("--strict", action="store_true", help="fail if there are open questions")
+    add("--accept", action="append", default=[], metavar="ID", help="accept a question, in pyproject.toml (repeatable)")
+    add("--replay", metavar="PLAN", help="repeat the run of a finding, whose concurrent calls are given with --call")
+    add("--write-test", type=Path, metavar="FILE", help="write the findings as pytest tests, to a new file")
+    add("--html", type=Path, metavar="FOLDER", help="write a report with every step for each finding")
+    add_json_option(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    try:
+        return _check(args)
+    except PalmError as error:
+        print_error("check", error, debug=False)
+    except OSError as error:
+        if not error.filename:
+            raise
+        print_notice("check", f"{error.filename}: {error.strerror}")
+    return NOTHING_CHECKED
+
+
+def _check(args: argparse.Namespace) -> int:
+    if find_spec("hypothesis") is None:
+        raise BadRequest("this command needs Hypothesis: install PALM with its extra `testing`")
+    from palm.cli.check_loading import load_subject
+    from palm.cli.check_report import Presentation
+    from palm.testing.checker.checker import Checker
+    from palm.testing.checker.guard import Guard
+    from palm.testing.checker.trials import Trials
+
+    folder, program = Path.cwd(), program_of(args.target, ())
+    before, calls = _parse_calls(args.before), _parse_calls(args.call)
+    plan = None if args.replay is None else Plan.parse(args.replay)
+    if plan is not None and not calls:
+        raise BadRequest("--replay needs the calls of the finding: copy its whole `replay:` line")
+    if args.write_test and args.write_test.exists():
+        raise BadRequest(f"{args.write_test} exists: name a new file for --write-test")
+    for id in args.accept:
+        if not re.fullmatch(r"[^\s:]+\.[^\s:]+:\S+", id):
+            raise BadRequest(f"{id!r:.200} is not the id of a question, such as shop.pay:mail")
+    project = accepted.project_file(folder)
+    accepted.accept(project, args.accept)
+    accepted_ids = accepted.read_accepted(project)
+
+    guard, terminal = Guard(), sys.stderr
+    with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
+        with redirect_stderr(sys.stdout):
+            subject = load_subject(program, args.setup, guard)
+            for call in (*before, *calls):
+                subject.require_function(call.function)
+            trials = Trials(subject, guard, args.budget, args.max_runs)
+            with _progress_bar(trials, terminal):
+                checker = Checker(trials)
+                report = checker.check(before, calls) if plan is None else checker.replay(Workload(before, calls), plan)
+
+    presentation = Presentation(report, accepted_ids, args.target, args.setup, folder)
+    if args.json:
+        print(json.dumps(presentation.as_json()))
+    else:
+        print_text(presentation.as_text(shows_steps=plan is not None))
+    with guard.lifted():
+        if args.html:
+            presentation.write_pages(folder / args.html)
+        if args.write_test:
+            presentation.write_tests(folder / args.write_test)
+    if report.errors or (args.strict and presentation.questions):
+        return FAILED
+    return PASSED if report.checked else NOTHING_CHECKED
+
+
+def _parse_calls(pairs: list[list[str]]) -> tuple[Call, ...]:
+    calls = []
+    for function, text in pairs:
+        try:
+            calls.append(Call.of(function, json.loads(text)))
+        except ValueError as error:
+            raise BadRequest(f"the payload of {function} is not JSON ({error}): write text as '\"text\"'") from error
+    return tuple(calls)
+
+
+@contextmanager
+def _progress_bar(trials: Trials, terminal: TextIO) -> Iterator[None]:
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress
+
+    with Progress(
+        "checking",
+        BarColumn(),
+        "{task.fields[runs]} runs",
+        console=Console(file=terminal),
+        auto_refresh=False,  # a thread would see the simulator's patches
+        transient=True,
+        redirect_stdout=False,
+        redirect_stderr=False,
+        disable=not terminal.isatty(),
+    ) as bar:
+        task = bar.add_task("", total=1, runs=0)
+        trials.on_run = lambda spent_share: bar.update(task, completed=spent_share, runs=trials.runs, refresh=True)
+        yield

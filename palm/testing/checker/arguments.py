@@ -1,0 +1,179 @@
+"""Generates payloads from type hints, and fills them with values that the server has stored or returned.
+
+Each type gets one small value and one alternative, so that calls collide on keys and reach limits at once.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from difflib import SequenceMatcher
+from itertools import combinations
+from random import Random
+from typing import Any, NamedTuple
+
+from palm.errors import BadRequest
+from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.type_hints import parameters_of
+from palm.testing.checker.calls import Call, Path, leaves
+from palm.testing.checker.subject import Subject
+
+MAX_VARIED = 3
+"""How many parts of a payload are varied. Each costs a run for every state in which the function is tried."""
+MIN_SIMILARITY = 0.7
+
+_SCALARS = {int: 1, float: 1.0, str: "a", bool: True, Any: "a"}
+_DICTS = {"a": "a"}, {"a": 1}, [{"a": "a"}]
+_TEXTS = {"email": "a@example.com", "url": "https://example.com/1"}
+"""The strings for parameters whose names contain these words, because servers validate them."""
+_GENERIC_WORDS = {"id", "name", "key"}
+
+
+class Known(NamedTuple):
+    """A value from a row, a result or an earlier argument. `written` is the value itself, or a reference to it."""
+
+    name: str
+    value: Any
+    written: Any
+
+
+def generate(subject: Subject, function: str) -> Call:
+    """Return the simplest call of a function, which leaves out defaults. Raises BadRequest for unsupported hints."""
+    signature = subject.signatures[function]
+    if options_of(signature.receiver).rpc:
+        parameters = parameters_of(signature.receiver, function)
+        call = Call.of(function, {name: _simplest(parameters.hints[name]) for name in parameters.required})
+    else:
+        hint = signature.payload.type
+        call = Call.of(function, "a" if hint in (None, bytes) else _simplest(hint))
+    for path, leaf in leaves(call.payload):
+        for word in _TEXTS.keys() & _name_of(path, "").split("_")[-1:] if leaf == "a" else ():
+            call = call.replaced(path, _TEXTS[word])
+    return call
+
+
+def _simplest(hint: Any) -> Any:
+    """Return the JSON of the simplest value of a type that contains nothing empty, zero or negative."""
+    if isinstance(hint, type | type(Any)) and hint in _SCALARS:
+        return _SCALARS[hint]
+    try:
+        codec = json_codec_of(hint)
+        with suppress(BadPayload):  # most aliases, constraints and unions accept a plain value
+            return _first_accepted(codec.decode, ("a", 1, *(_DICTS if "dict" in repr(hint) else ())))
+        call = Call.of("", _find_filled(hint, codec.encode))
+    except Exception as error:  # Hypothesis runs the user's validators and constructors
+        raise BadRequest(f"no {describe_hint(hint)} can be generated: give an example with --call") from error
+    for path, leaf in leaves(call.payload):
+        if leaf == "0":  # the simplest string should equal that of a plain `str`
+            with suppress(BadPayload):
+                codec.decode(call.replaced(path, "a").text.encode())
+                call = call.replaced(path, "a")
+    return call.payload
+
+
+def _find_filled(hint: Any, encode: Callable[[Any], bytes]) -> Any:
+    from hypothesis import HealthCheck, Phase, configuration, find, settings, strategies  # slow, and rarely needed
+
+    configuration.set_hypothesis_home_dir(tempfile.gettempdir())
+    # Hypothesis would parse every module of the project for constants, which takes seconds and makes nothing simpler.
+    if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):
+        vars(providers)["is_local_module_file"] = lambda path: False
+    values = strategies.from_type(hint).map(lambda value: json.loads(encode(value)))
+    options = settings(database=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate, Phase.shrink])
+    return find(values, _is_filled, settings=options, random=Random(0))
+
+
+def _first_accepted(decode: Callable[[bytes], object], values: Sequence[Any]) -> Any:
+    for value in values:
+        with suppress(BadPayload):
+            decode(json.dumps(value).encode())
+            return value
+    raise BadPayload("no plain value fits")
+
+
+def _is_filled(value: Any) -> bool:
+    if isinstance(value, dict | list):
+        return bool(value) and all(map(_is_filled, value.values() if isinstance(value, dict) else value))
+    return value is None or (value > 0 if isinstance(value, int | float) else bool(value))
+
+
+def known_in(value: Any, default_name: str, written: Callable[[Path, Any], Any]) -> list[Known]:
+    """Return the strings and integers in a JSON value, each named after its key."""
+    return [
+        Known(_name_of(path, default_name), leaf, written(path, leaf))
+        for path, leaf in leaves(value)
+        if type(leaf) in (int, str)
+    ]
+
+
+def bound(call: Call, known: Sequence[Known]) -> Call:
+    """Replace each generated argument with a known value of the same type and a similar name, if there is one."""
+    for path, leaf in leaves(call.payload):
+        if matches := _matches(path, leaf, known):
+            call = call.replaced(path, matches[0].written)
+    return call
+
+
+def with_any(call: Call, known: Sequence[Known]) -> list[Call]:
+    """Return calls that pass a known value in an argument of the same type, whatever its name."""
+    first_of_name: dict[str, Known] = {}
+    for item in known:
+        first_of_name.setdefault(item.name, item)
+    calls = (
+        call.replaced(path, item.written)
+        for item in first_of_name.values()
+        for path, leaf in leaves(call.payload)
+        if type(leaf) is type(item.value) and leaf != item.value
+    )
+    return list(dict.fromkeys(calls))[: MAX_VARIED + 1]
+
+
+def variants(call: Call, known: Sequence[Known]) -> Iterator[Call]:
+    """Yield calls that differ from `call` in one argument, and then one that swaps two arguments."""
+    varied = varied_leaves(call)
+    for path, leaf in varied:
+        others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
+        yield call.replaced(path, others[0] if others else nth_after(leaf, 1))
+    for (path, leaf), (other_path, other) in combinations(leaves(call.payload), 2):
+        if type(leaf) is type(other) and leaf != other:
+            yield call.replaced(path, other).replaced(other_path, leaf)
+            return
+
+
+def varied_leaves(call: Call) -> list[tuple[Path, Any]]:
+    return [(path, leaf) for path, leaf in leaves(call.payload) if type(leaf) in (int, float, str)][:MAX_VARIED]
+
+
+def nth_after(value: Any, distance: int) -> Any:
+    """Return another value of the same form: `b` after `a`, and `2` after `1`."""
+    if not isinstance(value, str):
+        return value + distance
+    if digit := re.search(r"\d(?=\D*$)", value):
+        return f"{value[: digit.start()]}{(int(digit[0]) + distance) % 10}{value[digit.end() :]}"
+    return chr(ord("a") + (ord(value[:1] or "a") - ord("a") + distance) % 26) + value[1:]
+
+
+def _matches(path: Path, leaf: Any, known: Sequence[Known]) -> list[Known]:
+    scored = [(_similarity(_name_of(path, ""), item.name), item) for item in known if type(item.value) is type(leaf)]
+    return [item for score, item in sorted(scored, key=lambda pair: -pair[0]) if score >= MIN_SIMILARITY]
+
+
+def _name_of(path: Path, default: str) -> str:
+    return next((step for step in reversed(path) if isinstance(step, str)), default)
+
+
+def _similarity(parameter: str, name: str) -> float:
+    """Compare the best pair of words, so that `from_account` matches `accounts.id`. `id` alone says little."""
+    ours, theirs = (set(re.findall("[a-z]+", text.lower())) for text in (parameter, name))
+    if parameter == name.rpartition(".")[2]:
+        return 2
+    table, _, column = name.rpartition(".")
+    if table and column.lower() not in _GENERIC_WORDS:  # only a key column stands for its table
+        theirs = set(re.findall("[a-z]+", column.lower()))
+    pairs = ((one, other) for one in ours - _GENERIC_WORDS for other in theirs - _GENERIC_WORDS)
+    return max((SequenceMatcher(None, one, other).ratio() for one, other in pairs), default=0)

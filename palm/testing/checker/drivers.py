@@ -1,0 +1,113 @@
+"""Redirects or refuses the drivers that open connections and files in C, where no audit event shows them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, NoReturn
+
+from palm.sim.services.service import LOOPBACK
+from palm.sim.user_code.patching.imports import Imports
+from palm.sim.user_code.sandbox import set_permanently
+
+REFUSED = {
+    "MySQLdb._mysql": ("connect", "connection"),
+    "_mysql_connector": ("MySQL",),
+    "confluent_kafka.cimpl": ("Producer", "Consumer", "_AdminClientImpl"),
+    "cx_Oracle": ("connect", "Connection", "SessionPool"),
+    "duckdb": ("connect",),
+    "grpc": ("insecure_channel", "secure_channel"),
+    "grpc.aio": ("insecure_channel", "secure_channel"),
+    "lmdb": ("open", "Environment"),
+    "mariadb": ("connect", "ConnectionPool"),
+    "oracledb": ("init_oracle_client",),
+    "pycurl": ("Curl",),
+    "pylibmc": ("Client",),
+    "pymssql": ("connect",),
+    "pyodbc": ("connect",),
+    "zmq": ("Socket.connect", "Socket.bind"),
+}
+"""The functions and classes of each module that reach real data."""
+
+Refuse = Callable[[str], NoReturn]
+
+
+def patch_drivers(url: Callable[[], str], refuse: Refuse) -> None:
+    """Patch the drivers for the rest of the process, each as soon as it is imported. `url` names the simulated
+    PostgreSQL database.
+    """
+    pending: dict[str, Callable[[Any], None]] = {
+        **{module: partial(_refuse_all, paths, refuse) for module, paths in REFUSED.items()},
+        "psycopg": partial(_redirect_psycopg, url),
+        "psycopg.pq": partial(_redirect_libpq, url, refuse),
+        "psycopg2": partial(_redirect_psycopg2, url),
+    }
+
+    def patch(name: str, load: Callable[[], object]) -> None:
+        load()
+        if name in pending and name in sys.modules:
+            pending.pop(name)(sys.modules[name])
+
+    for name in list(pending):
+        patch(name, object)
+    sys.meta_path.insert(0, Imports(pending, patch, lambda load: load(), lambda name, load: load()))
+
+
+def _refuse_all(paths: tuple[str, ...], refuse: Refuse, module: Any) -> None:
+    for path in paths:
+        owner, _, name = path.rpartition(".")
+        holder = getattr(module, owner) if owner else module
+
+        def refused(*args: object, path: str = path, **options: object) -> NoReturn:
+            refuse(f"call {module.__name__}.{path}, which is not simulated: replace it in the set-up function")
+
+        if isinstance(original := getattr(holder, name, None), type):
+            set_permanently(holder, name, type(name, (), {"__new__": refused}))
+        elif original is not None:
+            set_permanently(holder, name, refused)
+
+
+def _simulated_parameters(url: Callable[[], str], conninfo: str, **options: Any) -> Any:
+    to_dict = sys.modules["psycopg.conninfo"].conninfo_to_dict
+    return to_dict(url(), options=to_dict(conninfo, **options).get("options"), hostaddr=LOOPBACK)
+
+
+def _redirect_psycopg(url: Callable[[], str], psycopg: Any) -> None:
+    """Replace the parameters before psycopg resolves the host's name."""
+
+    async def parameters(conninfo: str, **options: Any) -> Any:
+        return _simulated_parameters(url, conninfo, **options)
+
+    psycopg.Connection._get_connection_params = staticmethod(partial(_simulated_parameters, url))
+    psycopg.AsyncConnection._get_connection_params = staticmethod(parameters)
+
+
+def _redirect_libpq(url: Callable[[], str], refuse: Refuse, pq: Any) -> None:
+    def refused(*args: object) -> NoReturn:
+        refuse("connect with psycopg's `PGconn`: call `psycopg.connect`")
+
+    def connect_start(conninfo: bytes) -> Any:
+        parameters = _simulated_parameters(url, conninfo.decode())
+        return real.connect_start(sys.modules["psycopg.conninfo"].make_conninfo(**parameters).encode())
+
+    real, methods = pq.PGconn, {"connect": refused, "ping": refused, "connect_start": connect_start}
+    set_permanently(pq, "PGconn", type("PGconn", (real,), {name: staticmethod(one) for name, one in methods.items()}))
+
+
+def _redirect_psycopg2(url: Callable[[], str], psycopg2: Any) -> None:
+    real_connect, native_connect = psycopg2.connect, psycopg2._connect
+
+    @wraps(real_connect)
+    def connect(*args: Any, **options: Any) -> Any:
+        url()  # starting the service replaces `psycopg2._connect`, so it must happen before that is looked up
+        return real_connect(*args, **options)
+
+    def connect_natively(dsn: str, *args: Any, **options: Any) -> Any:
+        wanted = psycopg2.extensions.parse_dsn(dsn)
+        dsn = psycopg2.extensions.make_dsn(url(), options=wanted.get("options"), hostaddr=LOOPBACK)
+        return native_connect(dsn, *args, **options)
+
+    set_permanently(psycopg2, "connect", connect)
+    for module in (psycopg2, psycopg2._psycopg):
+        set_permanently(module, "_connect", connect_natively)

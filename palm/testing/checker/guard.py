@@ -1,0 +1,217 @@
+"""Keeps all code in this process away from real data, from the import of the server until the process exits.
+
+The sandbox protects only the code of simulated processes, and lets it change real files. The guard is an audit hook, so
+it also covers imports, set-up functions, real threads and `atexit`. It prevents accidents, not attacks.
+"""
+
+from __future__ import annotations
+
+import _posixsubprocess
+import os
+import re
+import shutil
+import sqlite3
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import Any, NoReturn
+from urllib.parse import quote, urlsplit
+
+from palm.sim.services.postgres import backend, server
+from palm.sim.user_code import sandbox
+from palm.sim.user_code.filesystem import sqlite
+from palm.sim.user_code.filesystem.files import path_in_folder
+from palm.sim.user_code.filesystem.run_folder import create_run_folder
+from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.unsupported import refusals
+from palm.sim.user_code.user_files import is_user_file
+from palm.testing.checker.drivers import patch_drivers
+from palm.testing.simulate import Simulation
+
+_NETWORK_EVENTS = frozenset(
+    f"socket.{name}"
+    for name in ["bind", "connect", "sendto", "sendmsg", "getaddrinfo", "gethostbyname", "gethostbyaddr", "getnameinfo"]
+)
+_PROCESS_EVENTS = frozenset(
+    [
+        "subprocess.Popen",
+        "os.system",
+        "os.exec",
+        "os.fork",
+        "os.forkpty",
+        "os.posix_spawn",
+        "os.spawn",
+        "os.kill",
+        "os.killpg",
+    ]
+)
+_FILE_EVENTS: dict[str, tuple[tuple[int, int | None], ...]] = {
+    "open": ((0, None),),
+    "os.chmod": ((0, 2),),
+    "os.chown": ((0, 3),),
+    "os.link": ((0, 2), (1, 3)),
+    "os.mkdir": ((0, 2),),
+    "os.remove": ((0, 1),),
+    "os.removexattr": ((0, None),),
+    "os.rename": ((0, 2), (1, 3)),
+    "os.rmdir": ((0, 1),),
+    "os.setxattr": ((0, None),),
+    "os.symlink": ((1, 2),),
+    "os.truncate": ((0, None),),
+    "os.utime": ((0, 3),),
+}
+"""For each event, the positions of the paths that it changes, and of their `dir_fd`."""
+_EVENTS = frozenset({*_NETWORK_EVENTS, *_PROCESS_EVENTS, *_FILE_EVENTS, "sqlite3.connect"})
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)")
+_POSTGRES_FILES = backend.__file__, server.__file__
+_CONNECT_LATER = "connect in the constructor, `on_start` or a function, where the service is simulated"
+
+
+class Refused(PermissionError):
+    """The code under check tried to reach outside the simulation."""
+
+
+class Guard:
+    """Confines this process to a temporary folder, which becomes its working directory. This cannot be undone.
+
+    Attributes:
+        folder: The working directory of every run.
+        scratch: A folder for temporary files.
+        refusals: What the guard has refused during the current run, even if the code caught the error.
+    """
+
+    def __init__(self) -> None:
+        self.folder, self.scratch, self._initial = (create_run_folder(self) for _ in range(3))
+        self.refusals: list[str] = []
+        self._sim: Simulation | None = None
+        self._lifted_in: int | None = None
+        self._real_connect = sqlite3.connect
+        os.chdir(self.folder)
+        tempfile.tempdir = os.environ["TMPDIR"] = str(self.scratch)
+        for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+            del os.environ[name]
+        sqlite.relocate = self._relocate
+        sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
+        # multiprocessing starts its processes without an audit event.
+        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")  # type: ignore[assignment]  # as above
+        patch_drivers(self._postgres_url, self._refuse)
+        sys.addaudithook(self._on_event)
+
+    def keep_files(self) -> None:
+        """Make every run start with the files that the folder has now."""
+        self._copy(self.folder, self._initial)
+
+    def reset_files(self) -> None:
+        for path in self.folder.iterdir():
+            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+        self._copy(self._initial, self.folder)
+        os.chdir(self.folder)
+
+    def _copy(self, source: Path, target: Path) -> None:
+        with self.lifted():  # setting the times of a link looks like changing its target
+            shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+
+    @contextmanager
+    def serving(self, sim: Simulation) -> Iterator[None]:
+        """Give a simulation the folder, and simulated services at all addresses."""
+        self.reset_files()
+        self.refusals.clear()
+        self._sim, sim.folder = sim, self.folder
+        sim.services.start_on_demand()
+        refusals.lifted.add(refusals.POSTGRES)  # the drivers are redirected instead
+        try:
+            yield
+        finally:
+            self._sim = None
+
+    @contextmanager
+    def lifted(self) -> Iterator[None]:
+        """Let this thread write the command's own files."""
+        self._lifted_in = threading.get_native_id()
+        try:
+            yield
+        finally:
+            self._lifted_in = None
+
+    def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or (event == "open" and not arguments[2] & _WRITE_FLAGS):
+            return
+        if event in _NETWORK_EVENTS:
+            address = arguments[1] if event[7:] in ("bind", "connect", "sendto", "sendmsg") else arguments[0]
+            self._refuse_unless_own(f"use a real socket for {address!r}: {_CONNECT_LATER}")
+        elif event in _PROCESS_EVENTS:
+            if event != "os.kill" or (arguments[0] != os.getpid() and arguments[1]):
+                self._refuse_unless_own("start or signal a process")
+        elif event == "sqlite3.connect":
+            self._check_path(sqlite.path_of(arguments[0], is_uri=True) or self.folder)
+        elif event != "os.mkdir" or not os.path.isdir(arguments[0]):
+            for position, folder_position in _FILE_EVENTS[event]:
+                path, folder = arguments[position], None if folder_position is None else arguments[folder_position]
+                if not isinstance(path, int):
+                    path = os.fsdecode(path) if folder in (None, -1) else path_in_folder(folder, path)
+                    self._check_path(path, follows_link=event not in ("os.remove", "os.rename"))
+
+    def _check_path(self, path: str | Path, *, follows_link: bool = True) -> None:
+        parent, name = os.path.split(path)
+        real = os.path.realpath(path) if follows_link else os.path.join(os.path.realpath(parent), name)
+        if not self._is_inside(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
+            self._refuse_unless_own(f"write to {path}, outside the run's folder: use a relative path")
+
+    def _is_inside(self, path: str) -> bool:
+        return f"{path}/".startswith((f"{self.folder}/", f"{self.scratch}/", f"{self._initial}/"))
+
+    def _refuse_unless_own(self, action: str) -> None:
+        """Allow only the command's output, and the management of the simulator's PostgreSQL server."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not is_user_file(frame.f_code.co_filename):
+            if frame.f_code.co_filename in _POSTGRES_FILES:
+                return
+            frame = frame.f_back
+        if self._lifted_in != threading.get_native_id():
+            self._refuse(action)
+
+    def _refuse(self, action: str) -> NoReturn:
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not is_user_file(frame.f_code.co_filename):
+            frame = frame.f_back
+        place = "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}: "
+        text = f"{place}refused to {action}"
+        if not is_importing():  # libraries probe the system then, and do without what they cannot get
+            self.refusals.append(text)
+        raise Refused(text)
+
+    def _postgres_url(self) -> str:
+        if self._sim is None:
+            self._refuse(f"connect to a real PostgreSQL server: {_CONNECT_LATER}")
+        with sandbox.entered(None):
+            return self._sim.postgres()
+
+    def _relocate(self, database: Any, is_uri: bool) -> Any:
+        """Replace an SQLite database outside the folder with one inside it."""
+        path = sqlite.path_of(database, is_uri)
+        if not path or self._is_inside(path):
+            return database
+        inside = self.folder / quote(path, safe="")[-200:]
+        name = os.fsdecode(database)
+        return f"{inside.as_uri()}?{urlsplit(name).query}" if is_uri and name.startswith("file:") else inside
+
+    def _connect_sqlite(self, database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = self._real_connect(
+            self._relocate(database, options.get("uri", False)), *args, **options
+        )
+        connection.set_authorizer(self._authorize)
+        return connection
+
+    def _authorize(self, action: int, name: str | None, *others: object) -> int:
+        """Refuse ATTACH and VACUUM INTO for files outside the folder. A bound parameter has no name yet."""
+        if action != sqlite3.SQLITE_ATTACH:
+            return sqlite3.SQLITE_OK
+        if name is not None and self._is_inside(sqlite.path_of(name, is_uri=True) or str(self.folder)):
+            return sqlite3.SQLITE_OK
+        self.refusals.append(f"refused to attach the database {name or '?'}: name a file in the run's folder")
+        return sqlite3.SQLITE_DENY

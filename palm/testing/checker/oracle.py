@@ -1,0 +1,208 @@
+"""Judges a concurrent run of a workload: its outcome must equal that of some serial order without faults."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import permutations
+
+from palm.sim.timeline.model import RETURN
+from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.checker.state import RESULT, TASK, Fact
+from palm.testing.checker.trials import Answer, Script, Trial, Trials, is_task
+from palm.testing.explorer.injector import Hang
+from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
+
+RACE, LOST, EXCEPTION, HANG, REPEATED = "race", "lost effect", "new exception", "hang", "repeated effect"
+
+CONFIRMING_SEEDS = (2, 3, 4)
+"""The further seeds with which the serial orders run before an error is reported, to reveal rarer random values."""
+_SERIAL = Script(is_serial=True)
+_UNDECIDED = ("FateUnknown", "DeadLettered")
+"""The errors with which PALM tells the caller that a call may or may not have happened."""
+
+
+class Uncheckable(Exception):
+    """A workload fails even without concurrency and faults, for a reason that is not the answer of a function."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """How a run differs from the nearest serial outcome. `detail` is the text of an exception or a hang."""
+
+    kind: str
+    trial: Trial
+    difference: Difference
+    detail: str = ""
+
+    @property
+    def is_error(self) -> bool:
+        return self.kind != REPEATED
+
+
+class Oracle:
+    """The serial outcomes of one workload. Raises Uncheckable if they cannot be recorded."""
+
+    def __init__(self, trials: Trials, workload: Workload) -> None:
+        self._trials, self._workload = trials, workload
+        self._orders = list(dict.fromkeys(permutations(workload.calls)))
+        self._plain = [self._run_serially(order, Plan(0), _SERIAL) for order in self._orders]
+        self.reference = self._plain[0].run.timeline
+        """A run without faults, which shows what an interrupted function would have done next."""
+        self._serial = list(self._plain)
+        self._twins: list[tuple[list[Fact], list[Fact]]] = []
+        self._is_confirmed = False
+        self._excused: set[Hashable] = set()
+        executions = [execution for trial in self._plain for execution in trial.executions]
+        self._writers = {one.function.partition(".")[2] for one in executions if any(step.writes for step in one.steps)}
+        if len(workload.calls) > 1 and any(map(is_task, executions)):
+            deferring = replace(_SERIAL, defers_tasks=True)
+            self._serial += [self._run_serially(order, Plan(0), deferring) for order in self._orders]
+        self._apply_masks()
+
+    def check(self, plan: Plan) -> tuple[Trial, Verdict | None]:
+        """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is."""
+        has_fault = bool(plan.points) and not plan.is_only_delayed
+
+        def is_rejected(answer: Answer) -> bool:
+            return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
+
+        def is_declined(answer: Answer) -> bool:
+            may_be_busy = not answer.error and (has_fault or answer.call.function in self._writers)
+            return is_rejected(answer) or (may_be_busy and self._is_new(answer))
+
+        trial = self._trials.run(self._workload, plan, Script(must_retry=is_rejected))
+        if not self._twins and not self._is_serializable(trial):
+            self._learn_masks(1, replace(_SERIAL, is_slow=True))
+        verdict = self._judge(trial, has_fault)
+        if verdict is None or not verdict.is_error:
+            return trial, verdict
+        symptom = has_fault, verdict.kind, *(frozenset(facts.items()) for facts in verdict.difference)
+        if symptom in self._excused:
+            return trial, None
+        # The server may only have been busy, or may repair the damage later.
+        self._confirm_masks()
+        patient = self._trials.run(self._workload, plan, Script(is_patient=True, must_retry=is_declined))
+        verdicts = [self._judge(one, has_fault) for one in (trial, patient)]
+        if all(verdict and verdict.is_error for verdict in verdicts):
+            return trial, verdicts[has_fault and verdicts[1] is not None and verdicts[1].kind != RACE]
+        self._excused.add(symptom)
+        return trial, next(verdict for verdict in verdicts if not (verdict and verdict.is_error))
+
+    def _run_serially(self, calls: Sequence[Call], plan: Plan, script: Script) -> Trial:
+        trial = self._trials.run(self._workload._replace(calls=tuple(calls)), plan, script)
+        if not plan.points and (trial.problem or trial.run.error):
+            raise Uncheckable(trial.problem or str(trial.run.error))
+        return trial
+
+    def _learn_masks(self, seed: int, script: Script) -> None:
+        for order, plain in zip(self._orders, self._plain, strict=True):
+            self._serial.append(twin := self._run_serially(order, Plan(seed), script))
+            self._twins.append((plain.facts, twin.facts))
+        self._apply_masks()
+
+    def _apply_masks(self) -> None:
+        self._masks = Masks(self._twins)
+        self._outcomes = [self._masks.apply(trial.facts) for trial in self._serial]
+        self._places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
+
+    def _confirm_masks(self) -> None:
+        if not self._is_confirmed:
+            self._is_confirmed = True
+            patient = replace(_SERIAL, is_patient=True)
+            self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
+            for seed in CONFIRMING_SEEDS:
+                self._learn_masks(seed, _SERIAL)
+
+    def _is_serializable(self, trial: Trial) -> bool:
+        facts = self._masks.apply(trial.facts).facts
+        return any(facts == outcome.facts for outcome in self._outcomes)
+
+    def _is_new(self, answer: Answer) -> bool:
+        facts = self._masks.apply([answer.fact]).facts
+        return answer.error not in _UNDECIDED and not any(facts <= outcome.facts for outcome in self._outcomes)
+
+    def _judge(self, trial: Trial, has_fault: bool) -> Verdict | None:
+        if isinstance(trial.run.error, Hang):
+            return Verdict(HANG, trial, Difference(Counter(), Counter()), str(trial.run.error))
+        if trial.problem:
+            raise Uncheckable(trial.problem)
+        outcome = self._masks.apply(trial.facts)
+        candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
+        gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
+        if (not gap.size and nearest.links == outcome.links) or self._has_reported_fault(trial, gap):
+            return None
+        if not gap.size:
+            gap = self._difference(outcome.numbered, nearest.numbered)
+        if has_fault and (repeated := self._repetition(trial, outcome)) is not None:
+            return Verdict(REPEATED, trial, repeated if repeated.size else gap)
+        for answer in trial.answers:
+            if answer.error and self._is_new(answer):
+                return Verdict(EXCEPTION, trial, gap, f"{answer.error}: {answer.value}")
+        if _has_failed_task(gap):
+            raised = [one.result for one in trial.executions if one.outcome == "raised"]
+            return Verdict(EXCEPTION, trial, gap, "".join(raised[-1:]))
+        is_lost = has_fault and (len(self._workload.calls) == 1 or not _state(gap.extra)) and _state(gap.missing)
+        return Verdict(LOST if is_lost else RACE, trial, gap)
+
+    def _difference(self, actual: Counter[Fact], expected: Counter[Fact]) -> Difference:
+        return difference(actual, expected, self._places)
+
+    def _has_reported_fault(self, trial: Trial, gap: Difference) -> bool:
+        """Whether the server or PALM reported the fault as a final failure, so that nothing was lost in silence."""
+        faults = {point.fault for point in trial.run.plan.points}
+        return (
+            any(answer.error in _UNDECIDED for answer in trial.answers)
+            or (_has_failed_task(gap) and not faults.isdisjoint({"refuse", *LONG_FAULTS}))
+            or ("refuse" in faults and any(not one.error and self._is_new(one) for one in trial.first_answers))
+        )
+
+    def _repetition(self, trial: Trial, outcome: Outcome) -> Difference | None:
+        """If the only difference from a serial outcome is that something was done twice, return that difference.
+
+        Each place must then hold at least what it holds after a serial order, or after one that repeats a call.
+        """
+        is_single = len(self._workload.calls) == 1
+        if is_single and any(answer.error and self._is_new(answer) for answer in trial.answers):
+            return None
+        gaps = sorted((self._difference(outcome.facts, one.facts) for one in self._outcomes), key=lambda gap: gap.size)
+        for gap in gaps:
+            has_same_state = not _state(gap.missing) and not _state(gap.extra)
+            is_only_answer = has_same_state and not any(answer.error for answer in trial.answers)
+            if is_only_answer or not gap.missing or (is_single and not _state(gap.missing)):
+                return gap
+        for repeating in self._repeating:
+            twice = self._difference(outcome.facts, self._masks.apply(repeating.facts).facts)
+            has_known_answers = is_single or all(fact.kind != RESULT for fact in twice.extra)
+            for gap in gaps if has_known_answers else ():
+                if _places(gap.missing).isdisjoint(_places(twice.missing)):
+                    return gap
+        return None
+
+    @cached_property
+    def _repeating(self) -> list[Trial]:
+        """The serial runs in which a caller repeats its call, or in which a call or task is delivered twice."""
+        calls = self._workload.calls
+        orders = dict.fromkeys(order for call in calls for order in permutations((*calls, call)))
+        trials = [self._run_serially(order, Plan(0), _SERIAL) for order in orders]
+        for order, plain in zip(self._orders, self._plain, strict=True):
+            for step in plain.run.timeline.steps:
+                if step.kind == RETURN and step.execution in plain.executions:
+                    plan = Plan(0, (Point("duplicate", "after", RETURN, step.number),))
+                    trials.append(self._run_serially(order, plan, _SERIAL))
+        return [trial for trial in trials if trial.run.error is None]
+
+
+def _state(facts: Iterable[Fact]) -> list[Fact]:
+    return [fact for fact in facts if fact.kind != RESULT]
+
+
+def _places(facts: Iterable[Fact]) -> set[tuple[str, str]]:
+    return {fact[:2] for fact in _state(facts)}
+
+
+def _has_failed_task(gap: Difference) -> bool:
+    return any(fact.kind == TASK and ("state", '"failed"') in fact.fields for fact in gap.extra)

@@ -1,0 +1,190 @@
+"""Reads the final state of a simulation: rows, keys, files, HTTP requests that write, mail and unfinished tasks.
+
+The state is a multiset of facts. The order of rows, list items and mails is dropped, because two correct calls may
+write to two places in different orders.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from palm.sim.services.postgres.server import NAME, shared_server
+from palm.sim.services.postgres.wire import Wire, startup_message
+from palm.testing.checker.calls import leaves, parse
+from palm.testing.simulate import Simulation
+
+RESULT, TASK = "result", "task"
+
+_SQLITE_HEADER = b"SQLite format 3\0"
+_IGNORED_FILES = ("-journal", "-wal", "-shm", ".log")
+_ROW_ID = "SELECT name FROM pragma_table_info(?) WHERE pk AND upper(type) = 'INTEGER'"
+_POSTGRES_TABLES = """SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relname NOT LIKE 'palm\\_%'
+    AND relnamespace::regnamespace::text !~ '^(pg_|information_schema$)' ORDER BY relname"""
+
+
+class Fact(NamedTuple):
+    """One row, list item, mail, request or result.
+
+    Attributes:
+        kind: The kind of place, such as `table` or `redis`.
+        place: The table, key, URL or call.
+        fields: The names and JSON values of the content.
+    """
+
+    kind: str
+    place: str
+    fields: tuple[tuple[str, str], ...]
+    expires: bool = False
+
+    @classmethod
+    def of(cls, kind: str, place: str, content: Any, *, expires: bool = False) -> Fact:
+        fields = [
+            (".".join(map(str, path)), json.dumps(leaf, ensure_ascii=False, default=str))
+            for path, leaf in leaves(content)
+        ]
+        return cls(kind, place, tuple(sorted(fields)), expires)
+
+    @property
+    def target(self) -> str:
+        """The place without the parts that depend on arguments, such as `redis:cart` for the key `cart:ann`."""
+        name = re.match(r"(?:\w+ \w+://)?([A-Za-z_.-]*)", self.place)
+        return f"{self.kind}:{name[1] if name else ''}".rstrip(":_.-")
+
+    def __str__(self) -> str:
+        content = ", ".join(f"{name}={value}" if name else value for name, value in self.fields)
+        return f"{self.kind} {self.place}".strip() + f": {content or 'empty'}" + " (expires)" * self.expires
+
+
+def read_state(sim: Simulation) -> list[Fact]:
+    readers = (_files, _postgres, _redis, _store, _http, _mail, _tasks)
+    return [fact for reader in readers for fact in reader(sim)]
+
+
+def offset_sequences(sim: Simulation, first: int) -> None:
+    """Make PostgreSQL's generated keys large, so that they can be told from other numbers and be masked."""
+    if sim.services.postgres_url:
+        with closing(_connect_postgres()) as database:
+            database.query(
+                f"SELECT setval(seqrelid, {first} + 1000 * row_number() OVER (ORDER BY seqrelid::regclass::text)) "
+                "FROM pg_sequence WHERE seqmax >= 2147483647 AND seqrelid::regclass::text NOT LIKE 'palm\\_%'"
+            )
+
+
+def _files(sim: Simulation) -> Iterator[Fact]:
+    for path in sorted(sim.folder.rglob("*")):
+        if path.is_file() and not path.is_symlink() and not path.name.endswith(_IGNORED_FILES):
+            content = path.read_bytes()
+            if content.startswith(_SQLITE_HEADER):
+                yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
+            else:
+                name = str(path.relative_to(sim.folder))
+                yield from (Fact.of("file", name, parse(line)) for line in content.splitlines())
+
+
+def _sqlite(path: Path, statements: list[str]) -> Iterator[Fact]:
+    with closing(sqlite3.Connection(path, timeout=0)) as database:
+        database.text_factory = lambda data: data.decode(errors="backslashreplace")
+        tables = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name"
+        for (table,) in database.execute(tables).fetchall():
+            rows = database.execute('SELECT * FROM "{}"'.format(table.replace('"', '""')))
+            columns = [column[0] for column in rows.description]
+            generated = {key: "<id>" for (key,) in database.execute(_ROW_ID, [table]) if _omits(statements, table, key)}
+            yield from (Fact.of("table", table, dict(zip(columns, row, strict=True)) | generated) for row in rows)
+
+
+def _omits(statements: list[str], table: str, column: str) -> bool:
+    """Whether the statements insert rows into a table, and never provide this column."""
+    insert = re.compile(rf"""INTO\s+["`]?{re.escape(table)}\b["`]?\s*(?:\(([^)]*)\))?""", re.IGNORECASE)
+    named = [columns for sql in statements for columns in insert.findall(sql)]
+    return bool(named) and all(columns and column not in re.findall(r"\w+", columns) for columns in named)
+
+
+def _connect_postgres() -> Wire:
+    wire = shared_server().connect()
+    wire.exchange(startup_message(NAME, NAME))
+    return wire
+
+
+def _postgres(sim: Simulation) -> Iterator[Fact]:
+    if sim.services.postgres_url:
+        with closing(_connect_postgres()) as database:
+            database.query("SET lock_timeout = '5s'")
+            for table in map(bytes.decode, database.query(_POSTGRES_TABLES)):
+                rows = database.query(f"SELECT to_json(palm_row) FROM {table} palm_row")
+                yield from (Fact.of("table", table, parse(row)) for row in rows)
+
+
+def _redis(sim: Simulation) -> Iterator[Fact]:
+    for server in sim.services.redis.values():
+        for number in list(server.data.dbs):
+            client = server.client(db=number)
+            for key in sorted(client.keys()):
+                place, expires = key.decode(errors="backslashreplace"), client.pttl(key) >= 0
+                yield from (Fact.of("redis", place, item, expires=expires) for item in _redis_items(client, key))
+
+
+def _redis_items(client: Any, key: bytes) -> list[Any]:
+    def as_dict(fields: dict[bytes, bytes]) -> dict[str, Any]:
+        return {str(parse(name)): parse(value) for name, value in fields.items()}
+
+    match client.type(key):
+        case b"string":
+            return [parse(client.get(key))]
+        case b"list":
+            return [parse(item) for item in client.lrange(key, 0, -1)]
+        case b"set":
+            return [parse(item) for item in sorted(client.smembers(key))]
+        case b"hash":
+            return [{"field": name, "value": value} for name, value in as_dict(client.hgetall(key)).items()]
+        case b"zset":
+            return [{"member": parse(item), "score": score} for item, score in client.zscan_iter(key)]
+        case b"stream":
+            return [as_dict(fields) for _, fields in client.xrange(key)]
+    return []
+
+
+def _store(sim: Simulation) -> Iterator[Fact]:
+    for group in sim.cluster.instances.values():
+        replicas = [instance.serving.store.replica.store for instance in group if instance.serving is not None]
+        for content in sorted(replicas, key=lambda content: content.position)[-1:]:
+            expiries = [row for row in content._expiries.rows() if row.at_ms]
+            for key, item in content.items:
+                expires = any(key.startswith(row.key) if row.is_prefix else key == row.key for row in expiries)
+                yield Fact.of("store", key, parse(bytes(item.value)), expires=expires)
+
+
+def _http(sim: Simulation) -> Iterator[Fact]:
+    """Yield the accepted requests that write. Those with one idempotency key count once, and the last PUT wins."""
+    for server in sim.services.http.values():
+        facts: dict[object, Fact] = {}
+        for number, (request, response) in enumerate(server.exchanges or ()):
+            if request.method not in ("GET", "HEAD", "OPTIONS") and response.status < 400:
+                url = f"{server.origin}{request.path}?{request.query.decode('latin-1')}".removesuffix("?")
+                fact = Fact.of("http", f"{request.method} {url}", parse(request.body))
+                if request.method in ("PUT", "DELETE"):
+                    facts[url] = fact
+                else:
+                    keys = tuple(value for name, value in request.headers if b"idempotency" in name)
+                    facts.setdefault(keys or number, fact)
+        yield from facts.values()
+
+
+def _mail(sim: Simulation) -> Iterator[Fact]:
+    for outbox in sim.services.outboxes.values():
+        for mail in outbox:
+            body = mail.get_body(("plain", "html"))
+            text = body.get_content().strip() if body else ""
+            yield Fact.of("mail", "", {"to": mail["X-RcptTo"], "subject": mail["Subject"], "text": text})
+
+
+def _tasks(sim: Simulation) -> Iterator[Fact]:
+    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
+        rows = tx.execute("SELECT server, state, payload FROM palm_tasks WHERE state IN ('scheduled', 'failed')")
+    for server, state, payload in rows:
+        yield Fact.of(TASK, server, {"state": state, "payload": parse(bytes(payload))})

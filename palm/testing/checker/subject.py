@@ -1,0 +1,50 @@
+"""`Subject`: the server under check, and the functions of it that can be called."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from palm.core.kinds import kind_of
+from palm.errors import BadRequest, did_you_mean
+from palm.payloads.codecs import is_json
+from palm.runtime.user_code.declarations.functions import default_function_names
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.signatures import signature_of
+from palm.testing.checker.calls import Call
+from palm.testing.simulate import Simulation
+
+Setup = Callable[[Simulation], object]
+
+
+class Subject:
+    """A server class, its name, and the user's set-up function. Raises BadRequest for servers that take no calls."""
+
+    def __init__(self, server: object, name: str, functions: Sequence[str], setup: Setup | None) -> None:
+        if not isinstance(server, type):
+            raise BadRequest("the server is made by a factory function: name its class, as in server.py:Shop")
+        blank: object = object.__new__(server)  # the constructor may run only in the simulator
+        kind = kind_of(blank)
+        if kind.reduces or kind.stateful or kind.is_sink:
+            raise BadRequest(f"{server.__name__} is a {kind.name}, which takes no single calls: test it with @explore")
+        hooks = {hook: getattr(blank, hook) for hook in kind.hooks if hasattr(blank, hook)}
+        self.server, self.name, self.setup = server, name, setup
+        self.signatures = {
+            function: signature_of(getattr(blank, function), hooks, names_branches=kind.names_branches)
+            for function in functions or default_function_names(blank)
+        }
+
+    def require_function(self, function: str) -> None:
+        if function not in self.signatures:
+            raise BadRequest(
+                f"{self.server.__name__} has no function {function!r}{did_you_mean(function, self.signatures)}; "
+                f"it has {', '.join(self.signatures)}"
+            )
+
+    def takes_json(self, function: str) -> bool:
+        signature = self.signatures[function]
+        return options_of(signature.receiver).rpc or is_json(*signature.payload)
+
+    def encode(self, call: Call) -> bytes:
+        """Return the bytes to send. A function that takes text or bytes gets a string without its quotes."""
+        is_text = isinstance(call.payload, str) and not self.takes_json(call.function)
+        return str(call.payload if is_text else call.text).encode()

@@ -1,0 +1,266 @@
+"""Runs one workload in the simulator, serially or concurrently, and records its answers and final state."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from palm import errors
+from palm.client.aclient import AsyncClient
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.services.cpu_time import cpu_time_s
+from palm.sim.timeline.model import START, Execution, Step
+from palm.sim.user_code.effects import Delay, Effect, Phase
+from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.sim.user_code.unsupported.refused_calls import refused_in
+from palm.sim.user_code.user_files import describe_error
+from palm.tasks.states import IS_FINISHED
+from palm.testing.checker.calls import Call, Workload, parse
+from palm.testing.checker.guard import Guard
+from palm.testing.checker.state import RESULT, Fact, offset_sequences, read_state
+from palm.testing.checker.subject import Subject
+from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
+from palm.testing.explorer.injector import Hang, Limits
+from palm.testing.explorer.module_state import ModuleState
+from palm.testing.explorer.plan import Plan
+from palm.testing.explorer.runner import Run, Runner
+from palm.testing.simulate import Simulation
+
+QUICK_WAIT_S, PATIENT_WAIT_S = 12, 65
+"""How long background threads may continue after the calls. Some poll forever."""
+LONGEST_WAIT_S = 600
+"""The limit for calls and tasks, and the time that leases get to expire before a patient caller retries."""
+FREE_RUNS = 2
+"""The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
+_POLL_S = 0.05
+
+
+class OutOfBudget(Exception):
+    """The CPU time or the number of runs is used up."""
+
+
+class Answer(NamedTuple):
+    """The result of a call, or the name and text of its exception.
+
+    `is_deliberate` says that the function rejected the call with its own `raise`, or gave up waiting for a lock.
+    """
+
+    call: Call
+    value: Any = None
+    error: str = ""
+    is_deliberate: bool = False
+
+    @property
+    def fact(self) -> Fact:
+        return Fact.of(RESULT, str(self.call), {"raises": self.error} if self.error else self.value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Script:
+    """How a workload's calls are made.
+
+    Attributes:
+        is_serial: Whether the calls run one at a time, in their order.
+        is_slow: Whether functions take longer and calls are further apart, which changes times and durations.
+        defers_tasks: Whether tasks start only after the last call, in their order.
+        is_patient: Whether to wait long for background work, and before a retry.
+        must_retry: Selects the answers after which the caller tries once more.
+    """
+
+    is_serial: bool = False
+    is_slow: bool = False
+    defers_tasks: bool = False
+    is_patient: bool = False
+    must_retry: Callable[[Answer], bool] = lambda answer: False
+
+
+@dataclass(slots=True)
+class Trial:
+    """One run of a workload.
+
+    Attributes:
+        results: The results of the calls in `before`.
+        first_answers: The answers to the concurrent calls, before any retry.
+        executions: The functions that ran after `before`, including tasks.
+        problem: Why the run shows nothing about the server, such as a call that the simulator refused.
+    """
+
+    run: Run = field(init=False)
+    results: list[Any] = field(default_factory=list)
+    first_answers: list[Answer] = field(default_factory=list)
+    answers: list[Answer] = field(default_factory=list)
+    state: list[Fact] = field(default_factory=list)
+    executions: list[Execution] = field(default_factory=list)
+    problem: str = ""
+
+    @property
+    def facts(self) -> list[Fact]:
+        return [*self.state, *(answer.fact for answer in self.answers)]
+
+
+class Trials:
+    """Runs workloads of one server until the budget is spent."""
+
+    def __init__(self, subject: Subject, guard: Guard, budget_s: float, max_runs: int) -> None:
+        self.subject = subject
+        self.runs = 0
+        self.on_run: Callable[[float], object] = lambda spent_share: None
+        self._guard = guard
+        self._budget_s, self._max_runs = budget_s, max_runs
+        self._began_s = cpu_time_s()
+        self._serial: dict[tuple[Workload, Plan, Script], Trial] = {}
+        self._modules = ModuleState(None)
+        if module := sys.modules.get(getattr(subject.setup, "__module__", "")):
+            self._modules.watch(module)
+
+    @property
+    def spent_share(self) -> float:
+        return max((cpu_time_s() - self._began_s) / self._budget_s, self.runs / self._max_runs)
+
+    def run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
+        """Raises OutOfBudget instead of starting a run that the budget does not allow."""
+        if not script.is_serial:
+            return self._run(workload, plan, script)
+        if (key := (workload, plan, script)) not in self._serial:
+            self._serial[key] = self._run(*key)
+        return self._serial[key]
+
+    def _run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
+        if self.runs >= FREE_RUNS and self.spent_share >= 1:
+            raise OutOfBudget
+        trial = Trial()
+
+        def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
+            with self._guard.serving(sim):
+                try:
+                    _Caller(self.subject, sim, trial, script).run(workload, plan.seed)
+                finally:
+                    refused = [*self._guard.refusals, *refused_in(sim.cluster.world.kernel)]
+                    trial.problem = str(refused[0]) if refused else ""
+
+        runner = Runner(body, lambda sim: nullcontext({}), self._modules, {}, restores_files=False)
+        # Without a known duration, the runner also looks for I/O from C, which is slow.
+        trial.run = run = runner.run(
+            plan, Limits(MIN_HANG_CPU_S, 0 if self.runs >= FREE_RUNS else None, must_start=True)
+        )
+        unseen = [effect.text for effect in run.unseen if effect.is_external]
+        if unseen:
+            raise errors.HarnessError(f"stopped, because the server reached outside the simulation: {unseen[0]}")
+        if run.error is not None and not isinstance(run.error, Hang):
+            trial.problem = trial.problem or describe_error(run.error)
+        self.runs += 1
+        if self.runs <= FREE_RUNS:
+            self._began_s = cpu_time_s()
+        gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
+        self.on_run(self.spent_share)
+        return trial
+
+
+def is_task(execution: Execution) -> bool:
+    return isinstance(execution.message, tuple) and isinstance(execution.message[0], str)
+
+
+class _Caller:
+    """The test that `explore`'s runner executes."""
+
+    def __init__(self, subject: Subject, sim: Simulation, trial: Trial, script: Script) -> None:
+        self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
+        self._client: AsyncClient
+
+    def run(self, workload: Workload, seed: int) -> None:
+        sim, trial, script = self._sim, self._trial, self._script
+        injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
+        self._start()
+        for call in workload.before:
+            trial.results.append(self._call_all([call])[0].value)
+        offset_sequences(sim, 1_000_000 * (1 + seed % 1000))
+        first = len(sim.timeline.executions)
+        sim.timeline.injector = self._defer_task if script.defers_tasks else injector
+        try:
+            for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
+                trial.first_answers += self._call_all(calls, settles=not script.defers_tasks)
+            if script.defers_tasks:
+                self._settle()
+            trial.answers = [self._retried(answer) for answer in trial.first_answers]
+        finally:
+            trial.executions = sim.timeline.executions[first:]
+        trial.state = read_state(sim)
+
+    def _start(self) -> None:
+        sim, subject = self._sim, self._subject
+        if subject.setup is not None and inspect.iscoroutine(pending := subject.setup(sim)):
+            sim.complete(pending)
+        service_s = 0.06 if self._script.is_slow else None
+        functions = list(subject.signatures)
+        sim.serve(subject.server, name=subject.name, instances=2, functions=functions, service_s=service_s)
+        sim.let_servers_start()
+        for instance in sim.cluster.failed_starts():
+            raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}")
+        self._client = sim.async_client(timeout=LONGEST_WAIT_S)
+
+    def _retried(self, answer: Answer) -> Answer:
+        if not self._script.must_retry(answer):
+            return answer
+        if self._script.is_patient and self._is_idle_for(PATIENT_WAIT_S):  # or the wait could not be skipped
+            self._sim.run(LONGEST_WAIT_S)
+        return self._call_all([answer.call])[0]
+
+    def _call_all(self, calls: Sequence[Call], *, settles: bool = True) -> list[Answer]:
+        async def gather() -> list[Answer]:
+            return await asyncio.gather(*map(self._call, calls))
+
+        if self._script.is_slow:
+            self._sim.run(1.1)
+        answers = self._sim.complete(gather())
+        if settles:
+            self._settle()
+        return answers
+
+    async def _call(self, call: Call) -> Answer:
+        route = f"{self._subject.name}.{call.function}"
+        payload = self._subject.encode(call.resolved(self._trial.results))
+        try:
+            if self._subject.signatures[call.function].streams:
+                return Answer(call, [parse(result) async for result in self._client.stream(route, payload)])
+            return Answer(call, parse(await self._client.call(route, payload) or b"null"))
+        except errors.WaitTimeout:
+            raise Hang(f"`{call}` got no answer in {LONGEST_WAIT_S} simulated seconds") from None
+        except errors.HandlerFailed as error:
+            raised = [one for one in self._sim.timeline.executions if one.error_types[:1] == (error.kind,)]
+            code = raised[-1].line.text if raised and raised[-1].line else ""
+            is_deliberate = "raise " in code or "Lock" in error.kind or "Timeout" in error.kind
+            return Answer(call, f"{error.text} ({error.place})", error.kind, is_deliberate)
+        except (errors.MessageFailed, errors.Overloaded) as error:
+            return Answer(call, str(error), type(error).__name__, is_deliberate=True)
+
+    def _defer_task(self, step: Step, phase: Phase, effect: Effect) -> Delay | None:
+        if (step.kind, phase) == (START, "before") and step.execution is not None and is_task(step.execution):
+            return Delay(NANOSECONDS * step.number // 2)
+        return None
+
+    def _settle(self) -> None:
+        """Let tasks and background threads finish."""
+        sim = self._sim
+        threads_end_s = sim.now + (PATIENT_WAIT_S if self._script.is_patient else QUICK_WAIT_S)
+        tasks_end_s, step_s = sim.now + LONGEST_WAIT_S, _POLL_S
+        while sim.now < tasks_end_s:
+            sim.run(step_s)
+            task_s = self._next_task_s()
+            if not sim.timeline.running and task_s > tasks_end_s and self._is_idle_for(threads_end_s - sim.now):
+                return
+            step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
+
+    def _is_idle_for(self, seconds: float) -> bool:
+        return seconds <= 0 or self._sim.idle_time.next_timer_ns() / NANOSECONDS > self._sim.now + seconds
+
+    def _next_task_s(self) -> float:
+        sql = f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}"
+        with closing(self._sim.journal) as journal, journal.transaction(read_only=True) as tx:
+            [(due_s,)] = tx.execute(sql)
+        return float("inf") if due_s is None else float(due_s - EPOCH_NS / NANOSECONDS)
