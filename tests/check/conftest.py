@@ -1,5 +1,9 @@
 import json
+import shutil
+import socket
 import sys
+from pathlib import Path
+from select import select
 
 import pytest
 
@@ -20,3 +24,18 @@ def check(tmp_path):
         return done
 
     return run
+
+
+@pytest.fixture
+def service_port():
+    """A real listener for the servers to name as their database or service. Nothing may connect to it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield str(listener.getsockname()[1])
+        assert not select([listener], [], [], 0)[0]
+
+
+@pytest.fixture
+def check_server(check, service_port, tmp_path):
+    """Check a class of `servers.py`."""
+    shutil.copy(Path(__file__).with_name("servers.py"), tmp_path)
+    return lambda name, *arguments: check(f"servers.py:{name}", *arguments, SERVICE_PORT=service_port)

@@ -68,7 +68,7 @@ def test_python_cannot_escape_at_any_stage(check, production):
     assert done.returncode == 2 and "refused to" in done.stderr
 
 
-@pytest.mark.parametrize("server", ["Escapes", "EscapesAtStart"])
+@pytest.mark.parametrize("server", ["Escapes", pytest.param("EscapesAtStart", marks=pytest.mark.long)])
 def test_refusal_that_the_server_swallows_is_not_a_pass(check, production, server):
     done = check(f"escapes.py:{server}", "--max-runs", "2", **production.variables, ESCAPES=PYTHON)
     assert stages(done) == {"function" if server == "Escapes" else "constructor", "atexit"}

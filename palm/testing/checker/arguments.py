@@ -20,7 +20,7 @@ from palm.errors import BadRequest
 from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
-from palm.testing.checker.calls import Call, Path, leaves
+from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
 from palm.testing.checker.subject import Subject
 
 MAX_VARIED = 3
@@ -102,10 +102,12 @@ def _is_filled(value: Any) -> bool:
     return value is None or (value > 0 if isinstance(value, int | float) else bool(value))
 
 
-def known_in(value: Any, default_name: str, written: Callable[[Path, Any], Any]) -> list[Known]:
-    """Return the strings and integers in a JSON value, each named after its key."""
+def known_in(value: Any, default_name: str = "", *, result_index: int | None = None) -> list[Known]:
+    """Return the strings and integers in a JSON value, each named after its key. `result_index` says which
+    call returned the value, if any did.
+    """
     return [
-        Known(_name_of(path, default_name), leaf, written(path, leaf))
+        Known(_name_of(path, default_name), leaf, leaf if result_index is None else {REFERENCE: [result_index, *path]})
         for path, leaf in leaves(value)
         if type(leaf) in (int, str)
     ]

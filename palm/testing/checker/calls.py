@@ -30,11 +30,12 @@ class Call(NamedTuple):
 
     def replaced(self, path: Path, value: Any) -> Call:
         """Return this call with one part of its payload replaced."""
-        root = parent = [self.payload]
+        root = [self.payload]
+        parent: Any = root
         *steps, last = (0, *path)
         for step in steps:
-            parent = parent[step]  # type: ignore[index]  # a list or a dict, as the path says
-        parent[last] = value  # type: ignore[index]  # as above
+            parent = parent[step]
+        parent[last] = value
         return Call.of(self.function, root[0])
 
     def resolved(self, results: Sequence[Any]) -> Call:

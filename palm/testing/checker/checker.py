@@ -60,6 +60,7 @@ class Checker:
         self._trials = trials
         self._report = Report()
         self._oracles: dict[Workload, Oracle] = {}
+        self._failed: list[Finding] = []
         self._problems: dict[str, str] = {}
         self._reached: set[str] = set()
         self._tried_lines: set[SourceLine | None] = set()
@@ -128,7 +129,7 @@ class Checker:
             set(error.workload.functions) <= set(item.workload.functions)
             and (item.has_faults or not error.plan.points or error.plan.is_only_delayed)
             and len(error.workload.calls) <= len(item.workload.calls)
-            for error in self._report.errors
+            for error in self._failed
         )
 
     def _explore(self, item: Ranked) -> Iterator[Trial]:
@@ -163,7 +164,10 @@ class Checker:
         describe_faults(run.injected, reference)
         explanation = explain(run.timeline, reference, is_only_delayed=plan.is_only_delayed)
         if verdict.is_error:
-            self._report.errors.append(Finding(verdict, workload, plan, explanation))
+            errors = self._report.errors
+            self._failed.append(finding := Finding(verdict, workload, plan, explanation))
+            if all((one.verdict.kind, one.workload.functions) != (verdict.kind, workload.functions) for one in errors):
+                errors.append(finding)
         elif len(workload.calls) == 1:  # larger workloads only show the same repetitions
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
             for target in targets or [RESULT]:

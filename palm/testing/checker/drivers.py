@@ -91,7 +91,8 @@ def _redirect_libpq(url: Callable[[], str], refuse: Refuse, pq: Any) -> None:
         parameters = _simulated_parameters(url, conninfo.decode())
         return real.connect_start(sys.modules["psycopg.conninfo"].make_conninfo(**parameters).encode())
 
-    real, methods = pq.PGconn, {"connect": refused, "ping": refused, "connect_start": connect_start}
+    real = pq.PGconn
+    methods: dict[str, Callable[..., Any]] = {"connect": refused, "ping": refused, "connect_start": connect_start}
     set_permanently(pq, "PGconn", type("PGconn", (real,), {name: staticmethod(one) for name, one in methods.items()}))
 
 

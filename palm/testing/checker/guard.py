@@ -32,23 +32,13 @@ from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker.drivers import patch_drivers
 from palm.testing.simulate import Simulation
 
-_NETWORK_EVENTS = frozenset(
-    f"socket.{name}"
-    for name in ["bind", "connect", "sendto", "sendmsg", "getaddrinfo", "gethostbyname", "gethostbyaddr", "getnameinfo"]
-)
-_PROCESS_EVENTS = frozenset(
-    [
-        "subprocess.Popen",
-        "os.system",
-        "os.exec",
-        "os.fork",
-        "os.forkpty",
-        "os.posix_spawn",
-        "os.spawn",
-        "os.kill",
-        "os.killpg",
-    ]
-)
+_NETWORK_EVENTS = {
+    **{f"socket.{name}": 1 for name in ("bind", "connect", "sendto", "sendmsg")},
+    **{f"socket.{name}": 0 for name in ("getaddrinfo", "gethostbyname", "gethostbyaddr", "getnameinfo")},
+}
+"""For each event, the position of the address."""
+_OS_PROCESS_CALLS = "system", "exec", "fork", "forkpty", "posix_spawn", "spawn", "kill", "killpg"
+_PROCESS_EVENTS = {"subprocess.Popen", *(f"os.{name}" for name in _OS_PROCESS_CALLS)}
 _FILE_EVENTS: dict[str, tuple[tuple[int, int | None], ...]] = {
     "open": ((0, None),),
     "os.chmod": ((0, 2),),
@@ -98,7 +88,7 @@ class Guard:
         sqlite.relocate = self._relocate
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
-        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")  # type: ignore[assignment]  # as above
+        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")
         patch_drivers(self._postgres_url, self._refuse)
         sys.addaudithook(self._on_event)
 
@@ -142,7 +132,7 @@ class Guard:
         if event not in _EVENTS or (event == "open" and not arguments[2] & _WRITE_FLAGS):
             return
         if event in _NETWORK_EVENTS:
-            address = arguments[1] if event[7:] in ("bind", "connect", "sendto", "sendmsg") else arguments[0]
+            address = arguments[_NETWORK_EVENTS[event]]
             self._refuse_unless_own(f"use a real socket for {address!r}: {_CONNECT_LATER}")
         elif event in _PROCESS_EVENTS:
             if event != "os.kill" or (arguments[0] != os.getpid() and arguments[1]):
@@ -189,7 +179,8 @@ class Guard:
         if self._sim is None:
             self._refuse(f"connect to a real PostgreSQL server: {_CONNECT_LATER}")
         with sandbox.entered(None):
-            return self._sim.postgres()
+            shared = server.shared_server()  # it is in use during the migration too, before `postgres` returns
+            return shared.url if shared.is_in_use else self._sim.postgres()
 
     def _relocate(self, database: Any, is_uri: bool) -> Any:
         """Replace an SQLite database outside the folder with one inside it."""

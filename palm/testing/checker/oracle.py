@@ -145,7 +145,9 @@ class Oracle:
         if _has_failed_task(gap):
             raised = [one.result for one in trial.executions if one.outcome == "raised"]
             return Verdict(EXCEPTION, trial, gap, "".join(raised[-1:]))
-        is_lost = has_fault and (len(self._workload.calls) == 1 or not _state(gap.extra)) and _state(gap.missing)
+        # A paused call can race with its own redelivery.
+        can_race = len(self._workload.calls) > 1 or any(point.fault == "pause" for point in trial.run.plan.points)
+        is_lost = has_fault and _state(gap.missing) and not (can_race and _state(gap.extra))
         return Verdict(LOST if is_lost else RACE, trial, gap)
 
     def _difference(self, actual: Counter[Fact], expected: Counter[Fact]) -> Difference:

@@ -85,14 +85,14 @@ class Trial:
     """One run of a workload.
 
     Attributes:
-        results: The results of the calls in `before`.
+        before: The answers to the calls in `before`.
         first_answers: The answers to the concurrent calls, before any retry.
         executions: The functions that ran after `before`, including tasks.
         problem: Why the run shows nothing about the server, such as a call that the simulator refused.
     """
 
     run: Run = field(init=False)
-    results: list[Any] = field(default_factory=list)
+    before: list[Answer] = field(default_factory=list)
     first_answers: list[Answer] = field(default_factory=list)
     answers: list[Answer] = field(default_factory=list)
     state: list[Fact] = field(default_factory=list)
@@ -178,7 +178,7 @@ class _Caller:
         injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
         self._start()
         for call in workload.before:
-            trial.results.append(self._call_all([call])[0].value)
+            trial.before += self._call_all([call])
         offset_sequences(sim, 1_000_000 * (1 + seed % 1000))
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
@@ -224,7 +224,7 @@ class _Caller:
 
     async def _call(self, call: Call) -> Answer:
         route = f"{self._subject.name}.{call.function}"
-        payload = self._subject.encode(call.resolved(self._trial.results))
+        payload = self._subject.encode(call.resolved([answer.value for answer in self._trial.before]))
         try:
             if self._subject.signatures[call.function].streams:
                 return Answer(call, [parse(result) async for result in self._client.stream(route, payload)])

@@ -17,7 +17,7 @@ from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
-from palm.testing.checker.calls import REFERENCE, Call, Workload
+from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.trials import OutOfBudget, Script, Trial, Trials, is_task
 from palm.testing.explorer.plan import Plan
 
@@ -81,19 +81,22 @@ class Workloads:
         start = self._run(before, [])
         if start.problem or start.run.error:
             raise BadRequest(start.problem or str(start.run.error))
+        for answer in start.before:
+            if answer.error:
+                raise BadRequest(f"--before {answer.call} raised {answer.error}: {answer.value}")
         rows = [
             Known(f"{fact.place}.{name}", value, value)
             for fact in start.state
             for name, text in (fact.fields if fact.kind == "table" else ())
             if type(value := json.loads(text)) in (int, str)
         ]
-        states = deque([(before, start, start.results)])
+        states = deque([(before, start)])
         with suppress(OutOfBudget):
             while states and (not self.cases or self._trials.spent_share < MAX_SHARE):
-                prefix, base, results = states.popleft()
-                for case in self._probe_state(prefix, base, results, rows):
+                prefix, base = states.popleft()
+                for case in self._probe_state(prefix, base, rows):
                     if case.changes_state and len(prefix) - len(before) < MAX_DEPTH:
-                        states.append(((*prefix, case.call), case.trial, [*results, case.trial.answers[0].value]))
+                        states.append(((*prefix, case.call), case.trial))
                         if prefix == before:
                             self._probe_limit(case)
                 # A transfer, for example, has two arguments of one type, and does nothing without two accounts.
@@ -101,7 +104,7 @@ class Workloads:
                 if len(prefix) == len(before) + 1 and needs_two and (sibling := _sibling(prefix[-1])):
                     trial = self._run(prefix, [sibling])
                     if trial.answers and not trial.answers[0].error:
-                        states.append(((*prefix, sibling), trial, [*results, trial.answers[0].value]))
+                        states.append(((*prefix, sibling), trial))
 
     def ranked(self) -> Iterator[Ranked]:
         seen = Counter[str]()
@@ -133,14 +136,12 @@ class Workloads:
         active = {case.call.function for case in self.cases if case.changes_state} | self.tasks
         return [call for function, call in self._generated.items() if function not in active]
 
-    def _probe_state(
-        self, before: tuple[Call, ...], base: Trial, results: list[object], rows: list[Known]
-    ) -> list[Case]:
+    def _probe_state(self, before: tuple[Call, ...], base: Trial, rows: list[Known]) -> list[Case]:
         returned: list[Known] = []
         passed: list[Known] = []
-        for index, (call, result) in reversed(list(enumerate(zip(before, results, strict=True)))):
-            returned += arguments.known_in(result, call.function, lambda path, _, at=index: {REFERENCE: [at, *path]})  # type: ignore[misc]  # the default binds the index
-            passed += arguments.known_in(call.payload, "", lambda _, value: value)
+        for index, answer in reversed(list(enumerate([*base.before, *base.answers]))):
+            returned += arguments.known_in(answer.value, answer.call.function, result_index=index)
+            passed += arguments.known_in(answer.call.payload)
         # A number that a call returned, such as a balance, is rarely an argument, unless it is an id.
         known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *rows]
         calls = list(self._examples)
@@ -191,7 +192,7 @@ class Workloads:
         """Yield the other calls that may conflict with a case's call."""
         data = _data_of(case.effects)
         functions = {other.call.function for other in self.cases if data & _data_of(other.effects)} - self.tasks
-        known = [*arguments.known_in(case.call.payload, "", lambda _, value: value), *case.known]
+        known = [*arguments.known_in(case.call.payload), *case.known]
         yield from (call for call in self._examples if call.function in functions and call != case.call)
         yield from arguments.variants(case.call, case.known)
         for function in sorted(functions & self._generated.keys() - {case.call.function}):
