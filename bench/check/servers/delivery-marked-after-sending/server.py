@@ -1,0 +1,23 @@
+import sqlite3
+from contextlib import closing
+
+import httpx
+
+import palm
+
+
+def connect():
+    return closing(sqlite3.connect("app.db", timeout=30))
+
+
+class Deliveries(palm.RegisteredServer):
+    @palm.rpc
+    def deliver_pending(self) -> None:
+        with connect() as db:
+            for (number,) in db.execute("SELECT id FROM deliveries WHERE status = 'pending'").fetchall():
+                headers = {"Idempotency-Key": f"delivery-{number}"}
+                httpx.post(
+                    "https://receiver.example/events", json={"delivery": number}, headers=headers, timeout=5
+                ).raise_for_status()
+                with db:
+                    db.execute("UPDATE deliveries SET status = 'done' WHERE id = ?", [number])

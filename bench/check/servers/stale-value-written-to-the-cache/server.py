@@ -1,0 +1,29 @@
+import sqlite3
+from contextlib import closing
+
+import redis
+
+import palm
+
+
+def connect():
+    return closing(sqlite3.connect("app.db", timeout=30))
+
+
+class Settings(palm.RegisteredServer):
+    def __init__(self):
+        self.redis = redis.Redis.from_url("redis://cache:6379", decode_responses=True)
+
+    @palm.rpc
+    def theme(self) -> str:
+        if (theme := self.redis.get("theme")) is None:
+            with connect() as db:
+                [theme] = db.execute("SELECT theme FROM settings").fetchone()
+            self.redis.set("theme", theme, ex=1800)
+        return theme
+
+    @palm.rpc
+    def set_theme(self, theme: str) -> None:
+        with connect() as db, db:
+            db.execute("UPDATE settings SET theme = ?", [theme])
+        self.redis.delete("theme")

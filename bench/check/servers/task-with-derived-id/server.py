@@ -1,0 +1,25 @@
+import sqlite3
+from contextlib import closing
+
+import httpx
+
+import palm
+
+
+def connect():
+    return closing(sqlite3.connect("app.db", timeout=30))
+
+
+class Mailer(palm.RegisteredServer):
+    @palm.rpc
+    def mark_sent(self, email: int) -> None:
+        with connect() as db, db:
+            db.execute("UPDATE emails SET status = 'sent' WHERE id = ?", [email])
+        self.enqueue("mailer.notify", {"email": email}, id=f"sent-{email}")
+
+    @palm.rpc(retries=5, backoff=1)
+    def notify(self, email: int) -> None:
+        headers = {"Idempotency-Key": f"sent-{email}"}
+        httpx.post(
+            "https://customer.example/hooks", json={"sent": email}, headers=headers, timeout=5
+        ).raise_for_status()
