@@ -35,7 +35,7 @@ class SimulatedTime:
         self._last_ns, self._reads = now_ns, self._reads + 1 if now_ns == self._last_ns else 0
         if self._reads > MAX_READS_AT_ONE_TIME:
             self._reads = 0
-            raise HarnessError("the test waits for the simulated clock, which stands still: call `sim.run` in the loop")
+            raise HarnessError("the test polls the simulated clock, which is frozen: call `sim.run` in the loop")
         return now_ns
 
     def pause(self, duration: int) -> None:

@@ -47,7 +47,7 @@ def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, 
         lines.append(_write_page(explanation, item, name, error, command))
     plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
     first_line = error.partition("\n")[0]
-    about = f"What {item.nodeid} did before it failed: {first_line:.200}"
+    about = f"The steps of {item.nodeid} before it failed: {first_line:.200}"
     try:
         file = write_scenario(
             recording, name, about, item.config.rootpath / FOUND_DIRECTORY, [item.nodeid, *options, *plugin]

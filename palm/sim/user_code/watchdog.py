@@ -31,7 +31,7 @@ BLOCKED = (
     "constructor or `on_start` with `threading`, `queue` or `asyncio`, and not with `multiprocessing`"
 )
 SPINNING = (
-    "this code computes without end, so simulated time stands still and no other thread can run: put a `time.sleep` "
+    "this code loops without waiting, so simulated time cannot pass and no other thread can run: put a `time.sleep` "
     "in the loop"
 )
 _SIGNAL = signal.SIGURG
