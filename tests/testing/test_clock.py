@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import copyreg
 import logging
+import os
+import sqlite3
 import subprocess
 import time
+from contextlib import closing
 from datetime import UTC, date, datetime
 from email.utils import formatdate
 
+import pydantic
 import pytest
 
 from palm import RegisteredServer
@@ -15,7 +20,27 @@ from palm.testing import Simulation
 
 START = 1_700_000_000
 
+
+class Event(pydantic.BaseModel):
+    at: datetime = pydantic.Field(default_factory=datetime.now)
+    seconds: float = pydantic.Field(default_factory=time.time)
+
+
+class Batch(pydantic.BaseModel):
+    events: list[Event]
+
+
+def select(expressions):
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE t (at DEFAULT CURRENT_TIMESTAMP)")
+        db.execute("CREATE INDEX by_day ON t (date(at))")
+        db.execute("INSERT INTO t DEFAULT VALUES")
+        return db.execute(f"SELECT {expressions} FROM t").fetchone()
+
+
 READERS = {
+    "clock_gettime": lambda: (time.clock_gettime(time.CLOCK_REALTIME), time.clock_gettime_ns(time.CLOCK_MONOTONIC)),
+    "pydantic": lambda: (Event(), Batch(events=[{}])),
     "time": lambda: time.time(),
     "time_ns": lambda: time.time_ns(),
     "monotonic": lambda: time.monotonic(),
@@ -53,6 +78,72 @@ def test_the_test_and_a_server_agree_on_every_way_to_read_the_time(zone, monkeyp
     time.tzset()
     assert seen[0] == seen[1] and seen[0]["time"] == repr(START + 5.0)
     assert time.time() > START + 10**7
+
+
+def test_pydantic_defaults_follow_the_simulation_and_then_the_real_clock():
+    with Simulation():
+        assert Event().seconds == Event().at.timestamp() == Batch(events=[{}]).events[0].seconds == START
+    assert Event().seconds > START + 10**7
+
+
+def test_sqlite_computes_from_the_simulated_time_as_it_would_from_a_literal():
+    calls = [
+        "date({})",
+        "time({}, 'localtime')",
+        "datetime({}, '-30 seconds')",
+        "julianday({})",
+        "strftime('%s %f', {})",
+    ]
+    others = "date(NULL), date('nonsense'), datetime(0, 'unixepoch'), strftime()"
+    moment = "'2023-11-14 22:13:25.250'"
+    with Simulation() as sim:
+        builtin = closing(sqlite3.Connection(":memory:"))
+
+        class Clocks(RegisteredServer):
+            def read(self, expressions: str) -> list:
+                time.sleep(5.2505 - time.monotonic())
+                return list(select(expressions))
+
+        sim.serve(Clocks, name="clocks")
+        now = ", ".join(call.format("'NOW'") for call in calls)
+        now += f", at, CURRENT_DATE, CURRENT_TIME, date(), strftime('%Y'), {others}"
+        literal = ", ".join(call.format(moment) for call in calls)
+        literal += f", datetime({moment}), date({moment}), time({moment}), date({moment}), '2023', {others}"
+        with builtin as db:
+            expected = db.execute(f"SELECT {literal}").fetchone()
+        assert tuple(sim.client().call("clocks.read", now, returns=list)) == select(now) == expected
+
+
+FILE_CHANGES = {
+    "write": lambda path: path.write_text("x"),
+    "create": lambda path: path.open("a").close(),
+    "touch": lambda path: path.touch(),
+    "exclusive": lambda path: os.close(os.open(path, os.O_CREAT | os.O_EXCL)),
+    "mkdir": lambda path: path.mkdir(),
+    "truncate": lambda path: (path.touch(), os.utime(path, (0, 0)), os.truncate(path, 3)),
+    "touch again": lambda path: (path.touch(), os.utime(path, (0, 0)), path.touch()),
+}
+
+
+def test_files_that_a_server_changes_age_in_simulated_time(sim):
+    class Files(RegisteredServer):
+        def age(self, name: str) -> float:
+            FILE_CHANGES[name](path := sim.folder / name)
+            time.sleep(2)
+            if path.is_file():
+                path.open("a").close()  # changes nothing
+            return time.time() - path.stat().st_mtime
+
+    sim.serve(Files, name="files")
+    ages = {name: round(sim.client().call("files.age", name, returns=float), 1) for name in FILE_CHANGES}
+    assert ages == dict.fromkeys(FILE_CHANGES, 2)
+
+
+def test_the_pickle_support_of_another_fake_clock_survives(monkeypatch):
+    monkeypatch.setitem(copyreg.dispatch_table, datetime, datetime.__reduce__)
+    with Simulation():
+        pass
+    assert copyreg.dispatch_table[datetime] is datetime.__reduce__
 
 
 def test_sleeping_runs_the_simulation_but_python_still_waits_for_real_processes(sim):

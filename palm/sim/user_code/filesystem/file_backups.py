@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -110,7 +110,9 @@ def _restore_file(backup: Path, path: Path) -> None:
     if backup.is_symlink() or path.is_symlink() or not path.is_file():
         _remove(path)
     elif filecmp.cmp(backup, path, shallow=False):
-        return  # it was only opened, and may be read-only
+        with suppress(PermissionError):  # it was only opened or touched, and may be read-only
+            shutil.copystat(backup, path)
+        return
     path.parent.mkdir(parents=True, exist_ok=True)
     shutil.copy2(backup, path, follow_symlinks=False)
 

@@ -36,9 +36,9 @@ class FileVersions:
         self._ignored.add(os.path.abspath(path))
 
     def accept(self, file: Any) -> None:
-        """Record a simulated change, given an open file, a descriptor or a path."""
+        """Record a simulated change, given a descriptor or a path."""
         with suppress(OSError):
-            status = os.stat(file.fileno() if hasattr(file, "fileno") else file)
+            status = os.stat(file)
             self._versions[status.st_dev, status.st_ino] = _version(status)
 
     def find_changed(self) -> list[str]:

@@ -15,6 +15,7 @@ import fcntl
 import io
 import os
 import shutil
+import stat
 import sys
 import weakref
 from collections import deque
@@ -73,7 +74,7 @@ def install(patches: Patches) -> None:
     patches.wrap(os, "close", _os_close)
     patches.wrap(os, "write", _os_write)
     patches.simulate(os, "fsync", lambda environment, fd: None)  # power failures are not simulated
-    patches.wrap(os, "utime", _accepting)
+    patches.wrap(os, "utime", _utime)
     patches.wrap(os.path, "expanduser", _expanduser)
     patches.set(shutil, "_USE_CP_SENDFILE", False)  # copy with writes that are reported
     for name, changed in _PATH_OPERATIONS.items():
@@ -135,7 +136,8 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         if writes and _is_path(file) and opener is None:
             name = prepare_change(file)
             with effects.effect("file", f"open {name} ({mode})", takes_time=True):
-                return _watched(open_it(), name, buffering, newline)
+                opened = _creating(open_it, file, truncates="w" in mode)
+                return _watched(opened, name, buffering, newline)
         opened = open_it()
         if not closefd or not _is_open(opened.fileno()):
             return opened
@@ -199,15 +201,46 @@ def _write(real: Callable[[Any, Any], Any], name: str, file: Any, data: Any) -> 
 
 
 def _accepting(real: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a function that changes the file in its first argument, so that the change is not blamed on C code."""
+    """Wrap a function that changes the file in its first argument, so that the change has the simulated time."""
 
     def change(path: Any, *args: Any, **kwargs: Any) -> Any:
         result = real(path, *args, **kwargs)
-        if RealIO.active is not None:
-            RealIO.active.versions.accept(path)
+        _record_change(path)
         return result
 
     return change
+
+
+def _creating(create: Callable[[], Any], path: Any, *, truncates: bool = False) -> Any:
+    """Call a function that opens or makes `path`, and record the change if the file is new or truncated."""
+    is_changed = truncates or not os.path.exists(path)
+    result = create()
+    if is_changed:
+        _record_change(path)
+    return result
+
+
+def _record_change(file: Any) -> None:
+    """Set the modification time of an open file, descriptor or path to the simulated time."""
+    file = file.fileno() if hasattr(file, "fileno") else file
+    with suppress(OSError):  # only the owner may set a time
+        if stat.S_IFMT(os.stat(file).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
+            os.utime(file)
+
+
+def _utime(real: Callable[..., None]) -> Callable[..., None]:
+    """Default to the simulated time, and keep the change from being blamed on C code."""
+
+    def utime(path: Any, times: Any = None, **options: Any) -> None:
+        if times is None and (environment := current_environment()) is not None:
+            options.setdefault("ns", (environment.wall(),) * 2)
+        try:
+            real(path, times, **options)
+        finally:
+            if RealIO.active is not None:
+                RealIO.active.versions.accept(path)
+
+    return utime
 
 
 def _write_weakly(name: str, file: weakref.ref[Any], data: Any) -> Any:
@@ -222,7 +255,8 @@ def _os_open(real: Callable[..., int]) -> Callable[..., int]:
         is_named = dir_fd is None and not os.path.isdir(path)
         name = prepare_change(path) if is_named else os.fsdecode(path)
         with effects.effect("file", f"open {name}", takes_time=True):
-            descriptor = real(path, flags, mode, dir_fd=dir_fd)
+            open_it = partial(real, path, flags, mode, dir_fd=dir_fd)
+            descriptor = _creating(open_it, path, truncates=bool(flags & os.O_TRUNC)) if is_named else open_it()
             if (process := current_process()) is not None:
                 _register(descriptor, name, process, None)
         return descriptor
@@ -260,7 +294,10 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
         if len(paths) == 2:
             file_backups.before_rename(*map(os.path.abspath, paths))
         with effects.effect("file", f"{operation_name} {' to '.join(names)}", takes_time=True):
-            return (_accepting(real) if operation_name == "truncate" else real)(*args, **kwargs)
+            result = real(*args, **kwargs)
+            if operation_name in ("mkdir", "truncate"):
+                _record_change(paths[0] if paths else arguments[0])
+            return result
 
     return in_user_code(operation, real)
 

@@ -25,6 +25,7 @@ from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.files import prepare_change
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
+from palm.sim.user_code.filesystem.sqlite_clock import use_simulated_clock
 from palm.sim.user_code.patching.patches import Patches
 from palm.sim.user_code.unsupported.real_io import RealIO, watch_sqlite
 from palm.sim.user_code.user_files import is_palm_file
@@ -55,6 +56,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
             connection = real(database, *args, **kwargs)
             if not is_palm_file(sys._getframe(1).f_code.co_filename):
                 watch_sqlite(connection)
+                use_simulated_clock(connection)
             return connection
         names = (
             "timeout",
@@ -80,6 +82,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
             sqlite3.Cursor(connection).execute("PRAGMA synchronous = OFF")
         except sqlite3.DatabaseError:  # it is locked or damaged, which the first statement will report
             pass
+        use_simulated_clock(connection)
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection

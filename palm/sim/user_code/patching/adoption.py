@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 from palm.sim.user_code.concurrency.locks import SIMULATED
 from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
 from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.patching.pydantic_defaults import VALIDATOR, simulated_validators
 from palm.sim.user_code.patching.references import ModuleScan, Reference, references_in
 from palm.sim.user_code.system import clocks
 from palm.sim.user_code.unsupported.real_io import watch_open_sqlite
@@ -47,6 +48,7 @@ class Adoption:
         """A cache of the references to real clocks, random functions and locks that were found in each module or class.
         Each entry also records how many attributes the module or class had when it was searched.
         """
+        self._validators: WeakKeyDictionary[ModuleType | type, dict[type, object]] = WeakKeyDictionary()
         self._scan = ModuleScan()
         self._imported_inside: set[str] = set()
         """The modules that were imported in the sandbox, which has seen their thread-locals and SQLite connections."""
@@ -62,7 +64,10 @@ class Adoption:
             wanted = self._is_stateful_or_replaced if is_user_code else self._is_replaced
             references = [*references, *references_in(holder, wanted, in_objects=is_user_code)]
             self._found[holder] = len(vars(holder)), references
+            self._validators.setdefault(holder, {}).update(simulated_validators(holder, self._replacement))
         self._replace(references)
+        for kind, validator in self._validators.get(holder, {}).items():
+            self._patches.set(kind, VALIDATOR, validator)
 
     def adopt_libraries(self) -> None:
         """Replace the clocks, random functions and thread primitives that third-party packages have imported with `from

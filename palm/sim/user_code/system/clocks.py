@@ -24,6 +24,7 @@ from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
 _real_gmtime, _real_localtime, _real_strftime = time.gmtime, time.localtime, time.strftime
+_real_clock_gettime_ns = time.clock_gettime_ns
 _REAL_HOST = ("palm.net.", "palm.dev_registry.")
 
 
@@ -45,14 +46,17 @@ def install(patches: Patches) -> None:
     for name in ("perf_counter", "process_time", "thread_time"):
         patches.simulate(time, name, lambda environment: environment.monotonic() / NANOSECONDS)
         patches.simulate(time, f"{name}_ns", lambda environment: environment.monotonic())
-    patches.simulate(time, "clock_gettime", lambda environment, clock: _read_ns(environment, clock) / NANOSECONDS)
-    patches.simulate(time, "clock_gettime_ns", _read_ns)
+    patch("clock_gettime", _waiting_clock, lambda clock, clock_id: _read_ns(clock, clock_id) / NANOSECONDS)
+    patch("clock_gettime_ns", _waiting_clock, _read_ns)
     patches.simulate(os, "times", _times)
     patches.replace(datetime_module, "datetime", Datetime)
     patches.replace(datetime_module, "date", Date)
     for real in REAL_CLASSES.values():
+        if real in copyreg.dispatch_table:  # freezegun has its own entry
+            patches.undo.append(partial(copyreg.pickle, real, copyreg.dispatch_table[real]))
+        else:
+            patches.undo.append(partial(copyreg.dispatch_table.pop, real, None))
         copyreg.dispatch_table[real] = _reduce
-        patches.undo.append(partial(copyreg.dispatch_table.pop, real, None))
     # Naive datetimes get the time zone from the C library, which no wrapper can intercept.
     patches.undo.append(partial(_set_time_zone, os.environ.get("TZ")))
     _set_time_zone(_application_zone())
@@ -105,8 +109,11 @@ def _set_time_zone(name: str | None) -> None:
     time.tzset()
 
 
-def _read_ns(environment: Environment, clock: int) -> int:
-    return environment.wall() if clock in _WALL_CLOCKS else environment.monotonic()
+def _read_ns(clock: Clock, clock_id: int) -> int:
+    if clock_id in _WALL_CLOCKS:
+        return clock.wall()
+    is_real = thread.current is None and clock_id != time.CLOCK_MONOTONIC  # the test keeps its CPU clocks
+    return _real_clock_gettime_ns(clock_id) if is_real else clock.monotonic()
 
 
 def _sleep(clock: Clock, secs: float) -> None:
