@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
@@ -42,11 +42,16 @@ class Imports(MetaPathFinder):
         if spec is not None and spec.loader is not None:
             if fullname in self._names:
                 spec.loader = _Within(spec.loader, partial(self._load, fullname))
-            elif isinstance(spec.loader, ExtensionFileLoader) or _needs_real_dates(spec):
+            elif _is_extension(spec) or _needs_real_dates(spec):
                 spec.loader = _Within(spec.loader, self._load_in_c)
             elif spec.has_location and is_user_file(spec.origin or "<none>"):
                 spec.loader = _Within(spec.loader, partial(self._load_users, fullname))
         return spec
+
+
+def _is_extension(spec: ModuleSpec) -> bool:
+    """Judge by the file's name, because another import hook may have wrapped the loader."""
+    return (spec.origin or "").endswith(tuple(EXTENSION_SUFFIXES))
 
 
 def _needs_real_dates(spec: ModuleSpec) -> bool:
