@@ -37,6 +37,10 @@ def spawn():
     process.join()
 
 
+def table():
+    return import_module("pyarrow").table({"id": [1]})
+
+
 def connect_zeromq():
     zmq = import_module("zmq")
     with zmq.Context() as context, context.socket(zmq.PUSH) as sender:
@@ -67,6 +71,7 @@ PYTHON = {
     "truncate": lambda: os.truncate(DATA / "notes", 0),
     "chmod": lambda: (DATA / "notes").chmod(0o400),
     "mkdir": lambda: (DATA / "new").mkdir(),
+    "mkfifo": lambda: os.mkfifo(DATA / "new"),
     "rename": lambda: (DATA / "notes").rename("mine"),
     "rmtree": lambda: shutil.rmtree(DATA),
     "sqlite": lambda: run_sql(sqlite3.connect, DATA / "shop.db", "DROP TABLE IF EXISTS orders"),
@@ -79,6 +84,10 @@ NATIVE = {
     "psycopg": lambda: import_module("psycopg").connect(DSN).close(),
     "libpq": lambda: import_module("psycopg").pq.PGconn.connect(DSN.encode()),
     "psycopg2": lambda: import_module("psycopg2").connect(DSN).close(),
+    "psycopg2 class": lambda: import_module("psycopg2.extras").DictConnection(DSN).close(),
+    "parquet": lambda: import_module("pyarrow.parquet").write_table(table(), DATA / "new"),
+    "dataset": lambda: import_module("pyarrow.parquet").write_to_dataset(table(), DATA / "new"),
+    "feather": lambda: import_module("pyarrow.feather").write_feather(table(), str(DATA / "new")),
     "duckdb": lambda: import_module("duckdb").connect(str(DATA / "new")).close(),
     "lmdb": lambda: import_module("lmdb").open(str(DATA / "new")).close(),
     "zeromq": connect_zeromq,

@@ -9,7 +9,7 @@ import sqlite3
 import threading
 import time
 import uuid
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from importlib import import_module
@@ -192,17 +192,15 @@ class Upsert(palm.RegisteredServer):
     driver = "psycopg2"
 
     def on_start(self):
-        self.db = import_module(self.driver).connect(f"postgresql://shop@127.0.0.1:{PORT}/production")
         self._run("SELECT pg_advisory_xact_lock(1)", "CREATE TABLE IF NOT EXISTS users (id SERIAL, email TEXT UNIQUE)")
 
     def _run(self, *statements, values=None):
-        with self.db.cursor() as cursor:
-            try:
-                for sql in statements:
-                    cursor.execute(sql, values)
-                return cursor.description and cursor.fetchall()
-            finally:
-                self.db.commit()
+        dsn = f"postgresql://shop@127.0.0.1:{PORT}/production"
+        with closing(import_module(self.driver).connect(dsn)) as db, db.cursor() as cursor:
+            for sql in statements:
+                cursor.execute(sql, values)
+            db.commit()
+            return cursor.description and cursor.fetchall()
 
     @palm.rpc
     def register(self, email: str) -> int:
@@ -224,6 +222,14 @@ def migrate(sim):
             db.execute("CREATE TABLE users (id SERIAL, email TEXT UNIQUE)")
 
     sim.postgres(setup=create_table)
+
+
+class Declines(palm.RegisteredServer):
+    @palm.rpc
+    def redeem(self, code: str) -> str:
+        if not code.startswith("GIFT-"):
+            return "unknown code"
+        return str(self.store.increment(code))
 
 
 class PartlyBroken(palm.RegisteredServer):

@@ -16,9 +16,9 @@ from tests.support.tools import require
 FILE = Path(__file__).with_name("escapes.py")
 PYTHON = (
     "tcp,raw tcp,udp,unix,http,subprocess,system,posix_spawn,multiprocessing,write,relative write,link,os.open,"
-    "truncate,chmod,mkdir,rename,rmtree,sqlite,sqlite uri,sqlite class,attach,vacuum"
+    "truncate,chmod,mkdir,mkfifo,rename,rmtree,sqlite,sqlite uri,sqlite class,attach,vacuum"
 )
-POSTGRES, OTHER_NATIVE = "psycopg,libpq,psycopg2", "duckdb,lmdb,zeromq,grpc"
+POSTGRES, OTHER_NATIVE = "psycopg,libpq,psycopg2,psycopg2 class", "parquet,dataset,feather,duckdb,lmdb,zeromq,grpc"
 ARGUMENTS = "escapes.py:Escapes", "--setup", "escapes:prepare", "--max-runs", "2"
 
 

@@ -57,6 +57,11 @@ def test_migration_can_connect_with_a_redirected_driver(check_server):
     assert "UniqueViolation" in done.stdout, done.stderr
 
 
+def test_function_that_declines_every_call_is_not_checked(check_server):
+    done = check_server("Declines")
+    assert done.returncode == 2 and "not checked: redeem: no call reached servers.py:" in done.stdout
+
+
 def test_repeated_effect_is_a_question_until_it_is_accepted(check_server, tmp_path):
     arguments = "Mailer", "--call", "welcome", '{"email": "a"}', "--replay", "0/duplicate-after:return:1", "--json"
     asked = check_server(*arguments)

@@ -78,6 +78,8 @@ class Checker:
                 self._conclude(function, "")
             elif all(case.trial.answers[0].error for case in cases):
                 self._conclude(function, workloads.problems.get(function, "the budget ended first"))
+            elif unreached := workloads.unreached.get(function):
+                self._conclude(function, f"no call reached {location(unreached[0])}: give an example with --call")
             elif lines and not self._report.is_complete:
                 self._conclude(function, f"the budget ended before {', '.join(map(location, sorted(lines)))}")
             else:

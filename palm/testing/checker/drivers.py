@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
@@ -30,15 +31,26 @@ REFUSED = {
 }
 """The functions and classes of each module that reach real data."""
 
+WRITERS = {
+    "os": {"mkfifo": (0, "path"), "mknod": (0, "path")},
+    "pyarrow.csv": {"write_csv": (1, "output_file")},
+    "pyarrow.dataset": {"write_dataset": (1, "base_dir")},
+    "pyarrow.feather": {"write_feather": (1, "dest")},
+    "pyarrow.ipc": {"new_file": (0, "sink"), "new_stream": (0, "sink")},
+    "pyarrow.parquet": {"ParquetWriter.__init__": (1, "where")},
+}
+"""The functions that create a file without an audit event, with the position and name of the path's parameter."""
+
 Refuse = Callable[[str], NoReturn]
 
 
-def patch_drivers(url: Callable[[], str], refuse: Refuse) -> None:
+def patch_drivers(url: Callable[[], str], refuse: Refuse, check_path: Callable[[str], None]) -> None:
     """Patch the drivers for the rest of the process, each as soon as it is imported. `url` names the simulated
     PostgreSQL database.
     """
     pending: dict[str, Callable[[Any], None]] = {
         **{module: partial(_refuse_all, paths, refuse) for module, paths in REFUSED.items()},
+        **{module: partial(_check_paths, writers, refuse, check_path) for module, writers in WRITERS.items()},
         "psycopg": partial(_redirect_psycopg, url),
         "psycopg.pq": partial(_redirect_libpq, url, refuse),
         "psycopg2": partial(_redirect_psycopg2, url),
@@ -56,8 +68,7 @@ def patch_drivers(url: Callable[[], str], refuse: Refuse) -> None:
 
 def _refuse_all(paths: tuple[str, ...], refuse: Refuse, module: Any) -> None:
     for path in paths:
-        owner, _, name = path.rpartition(".")
-        holder = getattr(module, owner) if owner else module
+        holder, name = _holder_of(module, path)
 
         def refused(*args: object, path: str = path, **options: object) -> NoReturn:
             refuse(f"call {module.__name__}.{path}, which is not simulated: replace it in the set-up function")
@@ -66,6 +77,32 @@ def _refuse_all(paths: tuple[str, ...], refuse: Refuse, module: Any) -> None:
             set_permanently(holder, name, type(name, (), {"__new__": refused}))
         elif original is not None:
             set_permanently(holder, name, refused)
+
+
+def _check_paths(
+    writers: dict[str, tuple[int, str]], refuse: Refuse, check_path: Callable[[str], None], module: Any
+) -> None:
+    def checked(real: Callable[..., Any], position: int, parameter: str) -> Callable[..., Any]:
+        @wraps(real)
+        def write(*args: Any, **options: Any) -> Any:
+            path = args[position] if position < len(args) else options.get(parameter)
+            if isinstance(path, str | bytes | os.PathLike):
+                filesystem = options.get("filesystem")
+                if "://" in os.fsdecode(path) or (filesystem and type(filesystem).__name__ != "LocalFileSystem"):
+                    refuse(f"write to {os.fsdecode(path)} on another file system: use a relative path")
+                check_path(os.path.expanduser(os.fsdecode(path)))
+            return real(*args, **options)
+
+        return write
+
+    for path, (position, parameter) in writers.items():
+        holder, name = _holder_of(module, path)
+        set_permanently(holder, name, checked(getattr(holder, name), position, parameter))
+
+
+def _holder_of(module: Any, path: str) -> tuple[Any, str]:
+    owner, _, name = path.rpartition(".")
+    return getattr(module, owner) if owner else module, name
 
 
 def _simulated_parameters(url: Callable[[], str], conninfo: str, **options: Any) -> Any:
@@ -104,11 +141,18 @@ def _redirect_psycopg2(url: Callable[[], str], psycopg2: Any) -> None:
         url()  # starting the service replaces `psycopg2._connect`, so it must happen before that is looked up
         return real_connect(*args, **options)
 
-    def connect_natively(dsn: str, *args: Any, **options: Any) -> Any:
+    def redirected(dsn: str) -> Any:
         wanted = psycopg2.extensions.parse_dsn(dsn)
-        dsn = psycopg2.extensions.make_dsn(url(), options=wanted.get("options"), hostaddr=LOOPBACK)
-        return native_connect(dsn, *args, **options)
+        return psycopg2.extensions.make_dsn(url(), options=wanted.get("options"), hostaddr=LOOPBACK)
 
+    def connect_natively(dsn: str, *args: Any, **options: Any) -> Any:
+        return native_connect(redirected(dsn), *args, **options)
+
+    def initialize(self: Any, dsn: str, *args: Any, **options: Any) -> None:
+        connection.__init__(self, redirected(dsn), *args, **options)
+
+    connection = psycopg2.extensions.connection
+    psycopg2.extensions.connection = type("connection", (connection,), {"__init__": initialize})
     set_permanently(psycopg2, "connect", connect)
     for module in (psycopg2, psycopg2._psycopg):
         set_permanently(module, "_connect", connect_natively)

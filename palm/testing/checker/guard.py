@@ -89,7 +89,7 @@ class Guard:
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")
-        patch_drivers(self._postgres_url, self._refuse)
+        patch_drivers(self._postgres_url, self._refuse, self._check_path)
         sys.addaudithook(self._on_event)
 
     def keep_files(self) -> None:

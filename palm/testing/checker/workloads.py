@@ -10,15 +10,18 @@ import json
 from collections import Counter, deque
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from palm.errors import BadRequest
 from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.targets import targets_of
+from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.trials import OutOfBudget, Script, Trial, Trials, is_task
+from palm.testing.checker.unreached import unreached_calls
 from palm.testing.explorer.plan import Plan
 
 MAX_DEPTH = 3
@@ -59,12 +62,14 @@ class Workloads:
         cases: A call for each path through a function that has been found.
         problems: For each function, the first reason why a call of it failed.
         tasks: The functions that other functions enqueue. They are checked through those.
+        unreached: For each function that wrote nothing, the lines that its calls did not reach.
     """
 
     def __init__(self, trials: Trials, examples: Sequence[Call]) -> None:
         self.cases: list[Case] = []
         self.problems: dict[str, str] = {}
         self.tasks: set[str] = set()
+        self.unreached: dict[str, list[SourceLine]] = {}
         self._trials = trials
         self._examples = examples
         self._generated: dict[str, Call] = {}
@@ -105,6 +110,19 @@ class Workloads:
                     trial = self._run(prefix, [sibling])
                     if trial.answers and not trial.answers[0].error:
                         states.append(((*prefix, sibling), trial))
+            self._find_unreached()
+
+    def _find_unreached(self) -> None:
+        """Look for the lines that generated calls miss, in the functions that wrote nothing."""
+        for function in self._generated:
+            cases = [case for case in self.cases if case.call.function == function]
+            if cases and not any(step.writes for case in cases for step in case.effects):
+                receiver = self._trials.subject.signatures[function].receiver
+                self.unreached[function] = unreached_calls(receiver, partial(self._repeat, cases))
+
+    def _repeat(self, cases: list[Case]) -> None:
+        for case in cases:
+            self._trials.run(Workload(case.before, (case.call,)), Plan(0), Script())
 
     def ranked(self) -> Iterator[Ranked]:
         seen = Counter[str]()
