@@ -170,7 +170,7 @@ class Checker:
             self._failed.append(finding := Finding(verdict, workload, plan, explanation))
             if all((one.verdict.kind, one.workload.functions) != (verdict.kind, workload.functions) for one in errors):
                 errors.append(finding)
-        elif len(workload.calls) == 1:  # larger workloads only show the same repetitions
+        elif len(workload.calls) == 1 or not plan.points or plan.is_only_delayed:  # others add no new repetition
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
             for target in targets or [RESULT]:
                 id = f"{self._trials.subject.name}.{workload.calls[0].function}:{target}"

@@ -20,6 +20,7 @@ RACE, LOST, EXCEPTION, HANG, REPEATED = "race", "lost effect", "new exception", 
 
 CONFIRMING_SEEDS = (2, 3, 4)
 """The further seeds with which the serial orders run before an error is reported, to reveal rarer random values."""
+_MESSAGE_KINDS = ("mail", "http", "redis")
 _SERIAL = Script(is_serial=True)
 _UNDECIDED = ("FateUnknown", "DeadLettered")
 """The errors with which PALM tells the caller that a call may or may not have happened."""
@@ -137,6 +138,8 @@ class Oracle:
             return None
         if not gap.size:
             gap = self._difference(outcome.numbered, nearest.numbered)
+        elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(gap, nearest):
+            return Verdict(REPEATED, trial, gap)
         if has_fault and (repeated := self._repetition(trial, outcome)) is not None:
             return Verdict(REPEATED, trial, repeated if repeated.size else gap)
         for answer in trial.answers:
@@ -204,6 +207,13 @@ def _state(facts: Iterable[Fact]) -> list[Fact]:
 
 def _places(facts: Iterable[Fact]) -> set[tuple[str, str]]:
     return {fact[:2] for fact in _state(facts)}
+
+
+def _is_only_sent_twice(gap: Difference, serial: Outcome) -> bool:
+    """Whether mail, requests or queue items were sent twice, with no other difference. Equal calls that overlap can
+    cause this in any server that delivers at least once, whereas a transaction can prevent a second row.
+    """
+    return not gap.missing and all(fact in serial.facts and fact.kind in _MESSAGE_KINDS for fact in gap.extra)
 
 
 def _has_failed_task(gap: Difference) -> bool:
