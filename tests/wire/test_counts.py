@@ -27,4 +27,4 @@ def test_oversized_counts_are_truncated() -> None:
     pong = decode_control(pb.Control(pong=pb.Pong(functions=[many] * 5000)).SerializeToString())
     assert isinstance(pong, Pong) and len(pong.functions) == 4096
     one = pong.functions[0]
-    assert (len(one.name), len(one.by_length), len(one.error)) == (128, 64, 500)
+    assert (len(one.name), len(one.by_length), len(one.error)) == (300, 64, 500)
