@@ -67,7 +67,7 @@ def test_server_answers_earlier_and_later_clients_and_drains_on_sigterm(image: s
     """The only configured address is etcd's, and a client waits for a server that starts later. After `docker stop`,
     the exit code is 0 and the server's record is gone from etcd.
     """
-    call = "call", "--etcd", ETCD, "--timeout", "30", "my_server.shout"
+    call = "call", "--etcd", ETCD, "--wait", "30", "--timeout", "30", "my_server.shout"
     with (
         Network() as network,
         etcd_on(network, "etcd") as etcd,
