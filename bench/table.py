@@ -46,6 +46,7 @@ ROWS = {
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
     "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
     "postgres_backlog": Row("postgres_tasks", "A backlog of 10,000 tasks"),
+    "large": Row("large", "1 MiB payloads", False, "raw pyzmq"),
     "call": Row("call", "One call at a time", True, "raw pyzmq"),
     "call_threads": Row("call_threads", "Calls from four threads"),
     "shared_server": Row("shared_server", "A 20 ms call beside another client's batch", True),
