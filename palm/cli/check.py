@@ -87,6 +87,7 @@ def _check(args: argparse.Namespace) -> int:
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
         with redirect_stderr(sys.stdout):
             subject = load_subject(program, args.setup, guard)
+            refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
             trials = Trials(subject, guard, args.budget, args.max_runs)
@@ -94,11 +95,15 @@ def _check(args: argparse.Namespace) -> int:
                 checker = Checker(trials)
                 report = checker.check(before, calls) if plan is None else checker.replay(Workload(before, calls), plan)
 
+    for refusal in refused_at_import:
+        print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")
     presentation = Presentation(report, accepted_ids, args.target, args.setup, folder)
     if args.json:
         print(json.dumps(presentation.as_json()))
     else:
         print_text(presentation.as_text(shows_steps=plan is not None))
+    sys.stdout.flush()
+    sys.stdout = terminal  # the server's threads and exit handlers must not add to the report
     with guard.lifted():
         if args.html:
             presentation.write_pages(folder / args.html)

@@ -96,3 +96,17 @@ def test_each_escape_works_without_the_guard(tmp_path, production, escape):
             pass
         process.kill()  # a driver may be waiting for the listener to answer
     assert production.is_touched()
+
+
+def test_refusal_that_the_import_swallows_is_reported_and_exit_handlers_keep_out_of_the_json(check, tmp_path):
+    (tmp_path / "server.py").write_text(
+        "import atexit, contextlib, palm\n"
+        "atexit.register(print, 'bye')\n"
+        f"with contextlib.suppress(OSError): open({str(tmp_path / 'log')!r}, 'a')\n"
+        "class Echo(palm.RegisteredServer):\n"
+        "    def echo(self, text: str) -> str: return text\n"
+    )
+    done = check("server.py", "--json", "--max-runs=4")
+    assert done.report["errors"] == [] and "bye" in done.stderr
+    assert "warning" in done.stderr and "server.py:3: refused to write" in done.stderr
+    assert not (tmp_path / "log").exists()

@@ -26,7 +26,6 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.filesystem.files import path_in_folder
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
-from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker.drivers import patch_drivers
@@ -72,7 +71,7 @@ class Guard:
     Attributes:
         folder: The working directory of every run.
         scratch: A folder for temporary files.
-        refusals: What the guard has refused during the current run, even if the code caught the error.
+        refusals: What the guard has refused during the import or the current run, even if the code caught the error.
     """
 
     def __init__(self) -> None:
@@ -167,11 +166,13 @@ class Guard:
 
     def _refuse(self, action: str) -> NoReturn:
         frame: FrameType | None = sys._getframe()
+        is_library_import = False
         while frame is not None and not is_user_file(frame.f_code.co_filename):
+            is_library_import = is_library_import or frame.f_code.co_name == "_call_with_frames_removed"
             frame = frame.f_back
         place = "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}: "
         text = f"{place}refused to {action}"
-        if not is_importing():  # libraries probe the system then, and do without what they cannot get
+        if not is_library_import:  # libraries probe the system then, and do without what they cannot get
             self.refusals.append(text)
         raise Refused(text)
 
