@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
@@ -50,8 +50,8 @@ class Imports(MetaPathFinder):
 
 
 def _is_extension(spec: ModuleSpec) -> bool:
-    """Judge by the file's name, because another import hook may have wrapped the loader."""
-    return (spec.origin or "").endswith(tuple(EXTENSION_SUFFIXES))
+    """Check the file's name too, because another import hook may have wrapped the loader."""
+    return isinstance(spec.loader, ExtensionFileLoader) or (spec.origin or "").endswith(tuple(EXTENSION_SUFFIXES))
 
 
 def _needs_real_dates(spec: ModuleSpec) -> bool:
