@@ -563,7 +563,7 @@ class TaskTable:
     def _no_such_task(self, id: str) -> NoSuchTask:
         return NoSuchTask(
             f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
-            "it was never enqueued, was deleted, or is past its `keep`"
+            "it was never enqueued, was deleted, or has expired (see `keep`)"
         )
 
 
