@@ -290,7 +290,7 @@ def test_function_in_a_child_must_return_exactly_one_result() -> None:
 
 
 def test_call_that_kills_its_child_fails_its_key() -> None:
-    """It fails after three crashes, for messages as for tables."""
+    """The key fails after three crashes, whether the call combines messages or partial results."""
     scene, expected = Scene(JoinsInChild), "3 child processes died while they had this message"
     outcomes = scene.outcomes({0: b"a", 1: b"a die", 2: b"a"})
     assert f"key b'a': {expected}" in str(outcomes.pop(0)) and outcomes == {1: Status.ABSORBED, 2: Status.ABSORBED}
