@@ -52,13 +52,18 @@ async def changes(watch: Watch, count: int, within_s: float = 20.0) -> list[Watc
     return got
 
 
-async def write(registry: EtcdRegistry, count: int) -> list[tuple[str, int]]:
-    """Put `count` keys, fifty per revision, and return the keys with their revisions."""
+async def write(cluster: Cluster, count: int) -> list[tuple[str, int]]:
+    """Put `count` keys, fifty per revision, and return the keys with their revisions.
+
+    The writer has its own connection. A watch that suspects its connection closes it, which would leave the outcome of
+    a transaction on that connection unknown.
+    """
     written: list[tuple[str, int]] = []
-    for at in range(0, count, 50):
-        puts = [Put(key=f"{PREFIX}{number:05}", value=b"") for number in range(at, at + 50)]
-        revision = (await registry.transact([], puts)).revision
-        written += [(put.key, revision) for put in puts]
+    async with opened(cluster.settings(timeout_s=60)) as writer:
+        for at in range(0, count, 50):
+            puts = [Put(key=f"{PREFIX}{number:05}", value=b"") for number in range(at, at + 50)]
+            revision = (await writer.transact([], puts)).revision
+            written += [(put.key, revision) for put in puts]
     return written
 
 
@@ -94,10 +99,10 @@ async def test_rule_02_watch_resumes_after_etcd_is_killed() -> None:
         async with opened(cluster.settings(probe_s=PROBE_S)) as registry:
             after = (await registry.get(PREFIX)).revision
             watch = registry.watch(PREFIX, after)
-            written = await write(registry, 500)
+            written = await write(cluster, 500)
             assert seen(await changes(watch, 500)) == written
             await asyncio.to_thread(cluster.members[0].restart)
-            more = await write(registry, 500)
+            more = await write(cluster, 500)
             assert seen(await changes(watch, 500)) == more
 
 
@@ -116,7 +121,7 @@ async def test_rule_03_compacted_watch_recovers_from_a_new_listing() -> None:
             await changes(watch, 1)
             proxy.stall()
             await near.delete(PREFIX + "gone")
-            await write(near, 100)
+            await write(cluster, 100)
             last = await near.put(PREFIX + "last", b"")
             await asyncio.to_thread(cluster.compact, last)
             proxy.cut()
@@ -298,7 +303,7 @@ async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
         async with opened(cluster.settings(endpoints=(left.endpoint,), probe_s=PROBE_S, timeout_s=1)) as registry:
             after = (await registry.get(PREFIX)).revision
             watch = registry.watch(PREFIX, after)
-            written = await write(registry, 100)
+            written = await write(cluster, 100)
             assert seen(await changes(watch, 100)) == written
             for member in others:
                 member.kill()
@@ -311,7 +316,7 @@ async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
                 member.start()
             for member in cluster.members:
                 await asyncio.to_thread(member.wait_ready)
-            written = await write(registry, 100)
+            written = await write(cluster, 100)
             assert seen(await changes(watch, 100)) == written
 
 
@@ -321,7 +326,7 @@ async def test_watch_raises_compacted_when_etcd_lost_its_data() -> None:
     with etcd() as cluster:
         async with opened(cluster.settings(probe_s=PROBE_S)) as registry:
             watch = registry.watch(PREFIX, (await registry.get(PREFIX)).revision)
-            await write(registry, 500)
+            await write(cluster, 500)
             await changes(watch, 500)
             (member,) = cluster.members
             member.kill()
@@ -336,7 +341,7 @@ async def test_watch_raises_compacted_when_etcd_lost_its_data() -> None:
 async def test_cancelled_reads_lose_no_events(one: Cluster) -> None:
     async with opened(one.settings()) as registry:
         watch = registry.watch(PREFIX, (await registry.get(PREFIX)).revision)
-        writing = asyncio.create_task(write(registry, 2_000))
+        writing = asyncio.create_task(write(one, 2_000))
         got: list[WatchEvent] = []
         while len(got) < 2_000:
             try:
