@@ -25,12 +25,14 @@ class SenderContext:
     Attributes:
         id: The job's key in the table `palm_jobs`.
         files: The job's source, if it reads files.
+        has_deadline: Whether the job's messages have a deadline.
         send: `palm.named_jobs.sender.send` for this job.
     """
 
     def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions, source: Source) -> None:
         self.shared, self.id, self.route = shared, id, route
         self.files = source if isinstance(source, FileConnector) else None
+        self.has_deadline = options.deadline is not None
         self.send = partial(send, shared, options)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:

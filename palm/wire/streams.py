@@ -8,7 +8,7 @@ as MessagePack, and unknown fields are ignored.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Sequence
 
 import msgspec
 
@@ -48,12 +48,12 @@ class Request(msgspec.Struct, gc=False):
     """
 
     operation: Literal["describe", "classify", "apply"]
-    ids: list[str] = []
-    events: list[bytes] = []
+    ids: Sequence[str] = []
+    events: Sequence[bytes] = []
     slot_counts: list[int] = []
     slots: list[int] = []
     states: list[bytes | None] = []
-    records: list[Record] = []
+    records: Sequence[Record] = []
     """The source's record of each event, or one record for all of them. Its line is relative to the event's entry in
     `sequences`, so that consecutive lines of a file have the same record.
     """
@@ -62,6 +62,8 @@ class Request(msgspec.Struct, gc=False):
     """Whether the reply may have an event's only result without a tuple, which release 0.3.0 cannot decode."""
     failed_try: FailedTry | None = None
     """The `failed_try` of the previous reply, if the request has only that event."""
+    accepts_pieces: bool = False
+    """Whether a reply over the server's size limit may be split into several results, which the client joins."""
 
 
 class Description(msgspec.Struct):
@@ -79,7 +81,7 @@ class Description(msgspec.Struct):
     ahead_s: float | None = YEAR_S
     """The `ahead` of the window. It is not in `WindowSpec`, which is encoded as an array of a fixed length."""
     applies_singly: bool = False
-    """Whether an "apply" request must have only one event, because the function has a timeout or a rate limit."""
+    """Whether a request must have only one event, because the function has a timeout or a rate limit."""
 
 
 class Reply(msgspec.Struct, gc=False):

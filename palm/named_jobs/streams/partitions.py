@@ -10,16 +10,15 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from itertools import count, cycle
-from typing import Callable, Literal, Sequence
-
-import msgspec
+from dataclasses import dataclass, field
+from itertools import chain, count, cycle
+from typing import Any, Callable, Literal, Sequence
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
-from palm.payloads.declared import StringForm
-from palm.wire.source_record import NO_RECORD, Record
+from palm.named_jobs.streams.events import Events, Indexes, pick, put
+from palm.named_jobs.streams.tables import StateKey
 from palm.wire.streams import FailedTry, Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
@@ -41,85 +40,69 @@ Operation = Literal["classify", "apply"]
 Send = Callable[[Operation, list[str], list[bytes]], Sequence[Ending]]
 """A callback that sends requests, given their ids and payloads, and returns their results or errors in order."""
 
+Results = list[bytes | tuple[bytes, ...]]
+"""For each event of a batch, its only result or a tuple of its results."""
 
-class State(msgspec.Struct, eq=False, gc=False):
-    """The state of one key, in one window if the stage has windows. Events refer to it directly, so that each key is
-    looked up only once.
-    """
-
-    window_end: int
-    key: bytes
-    value: bytes | None = None
-    is_loaded: bool = False
+States = dict[Any, bytes | None]
+"""The values of states, by the event's key in a keyed stage, and by `StateKey` in a windowed stage."""
 
 
-class Event(msgspec.Struct, gc=False):
-    """An event that is passing through the route of a stream.
+@dataclass(slots=True)
+class _Batch:
+    """The events of one operation, and the values that its replies update."""
 
-    `sequence` is the sequence number of the source message that produced the event. `sequence` is None if the event is
-    the result of a closed window. The fields from `key` on are set by the stage that is currently processing the
-    event.
-    """
-
-    sequence: int | None
-    id: str
-    payload: bytes
-    record: Record = NO_RECORD
-    """The record of the source message, with a line that is relative to `sequence`."""
-    counted: int | None = None
-    """For a late event that is being replayed, the number of its windows in which it has already been counted."""
-    form: str = StringForm.OTHER
-    """For an event from the source, how a string in its payload is encoded."""
-    key: bytes = b""
-    time_us: int = 0
-    states: Sequence[State] = ()
-    results: bytes | tuple[bytes, ...] = ()
-    error: PalmError | None = None
+    operation: Operation
+    events: Events
+    states: States = field(default_factory=dict)
+    windows: Sequence[Sequence[StateKey]] | None = None
+    results: Results = field(default_factory=list)
 
 
 class PartitionedSender:
     """Sends batches of events to one stateful function, split into parallel partitions.
 
-    The `send` callback sends one request for each partition and waits for the replies. For `applies_singly`, see
-    `Description`.
+    The `send` callback sends one request for each partition and waits for the replies. With `sends_singly`, each
+    request has only one event. If the server fails for an event, the methods set the event's error.
     """
 
-    def __init__(self, send: Send, *, applies_singly: bool) -> None:
+    def __init__(self, send: Send, *, sends_singly: bool) -> None:
         self._send = send
-        self._applies_singly = applies_singly
+        self._sends_singly = sends_singly
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
-    def classify(self, events: list[Event]) -> None:
-        """Ask the server for the `key` and `time_us` of each event. If the server cannot compute them for an event, set
-        that event's `error`.
+    def classify(self, events: Events, indexes: Indexes) -> None:
+        """Ask the server for the keys and times of the events at `indexes`."""
+        size = len(indexes) // self._partition_count("classify", len(indexes)) + 1
+        self._run(_Batch("classify", events), [indexes[first : first + size] for first in range(0, len(indexes), size)])
+
+    def apply(
+        self, events: Events, indexes: Indexes, states: States, windows: Sequence[Sequence[StateKey]] | None
+    ) -> Results:
+        """Have the server apply the events at `indexes` to `states`, and return the results of all the events.
+
+        In a windowed stage, `windows` has the states that each event updates.
         """
-        size = len(events) // self._partition_count("classify", events) + 1
-        self._run("classify", [events[first : first + size] for first in range(0, len(events), size)])
+        partitions: list[list[int]] = [[] for _ in range(self._partition_count("apply", len(indexes)))]
+        partition_of = defaultdict[bytes, list[int]](cycle(partitions).__next__)
+        for index, key in zip(indexes, pick(events.keys, indexes), strict=True):
+            partition_of[key].append(index)
+        batch = _Batch("apply", events, states, windows, [()] * len(events))
+        self._run(batch, partitions)
+        return batch.results
 
-    def apply(self, events: list[Event]) -> None:
-        """Have the server apply the events to their states, and set the `results` or the `error` of each event."""
-        partitions: list[list[Event]] = [[] for _ in range(self._partition_count("apply", events))]
-        partition_of = defaultdict[bytes, list[Event]](cycle(partitions).__next__)
-        for event in events:
-            partition_of[event.key].append(event)
-        self._run("apply", partitions)
-
-    def _partition_count(self, operation: Operation, events: list[Event]) -> int:
+    def _partition_count(self, operation: Operation, event_count: int) -> int:
         """Choose enough partitions that most of them need only one request, because each round waits for all."""
-        if self._is_single(operation):
+        if self._sends_singly:
             return MAX_PARTITIONS
-        return max(self._partition_counts[operation], 3 * len(events) // (2 * MAX_REQUEST_EVENTS))
+        return max(self._partition_counts[operation], 3 * event_count // (2 * MAX_REQUEST_EVENTS))
 
-    def _is_single(self, operation: Operation) -> bool:
-        return self._applies_singly and operation == "apply"
-
-    def _run(self, operation: Operation, groups: list[list[Event]]) -> None:
-        max_events = 1 if self._is_single(operation) else MAX_REQUEST_EVENTS
-        partitions, work_s = [_Partition(operation, events, max_events) for events in groups if events], 0.0
+    def _run(self, batch: _Batch, groups: Sequence[Indexes]) -> None:
+        operation, max_events = batch.operation, 1 if self._sends_singly else MAX_REQUEST_EVENTS
+        partitions, work_s = [_Partition(batch, indexes, max_events) for indexes in groups if indexes], 0.0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
-            ids = [partition.sent[0].id for partition in partitions]
+            ids = [batch.events.ids[partition.sent[0]] for partition in partitions]
             endings = self._send(operation, ids, [partition.payload for partition in partitions])
             share_s = (time.monotonic() - sent_at) / len(partitions)
             for partition, ending in zip(partitions, endings, strict=True):
@@ -129,14 +112,14 @@ class PartitionedSender:
 
 
 class _Partition:
-    def __init__(self, operation: Operation, events: list[Event], max_events: int) -> None:
-        self.sent: list[Event] = []
+    def __init__(self, batch: _Batch, indexes: Indexes, max_events: int) -> None:
+        self.sent: Indexes = ()
         """The events of the request in flight."""
         self.payload = b""
         self.took_ns: int | None = None
         """The time that the server has reported for its latest reply."""
-        self._operation = operation
-        self._events = events
+        self._batch = batch
+        self._indexes = indexes
         self._max_events = max_events
         self._next = 0
         self._failed_try: FailedTry | None = None
@@ -144,68 +127,83 @@ class _Partition:
         """The index below which events are sent one at a time. When a request with several events fails as a whole,
         as after crashes, its events are resent individually to find the one that caused the failure.
         """
-        self._states: list[State] = []
+        self._state_keys: list[Any] = []
         """The states in the request that is in flight."""
 
     def prepare(self) -> bool:
         """Encode the next request and store it in `self.payload`. Returns False if no events are left."""
-        while self._next < len(self._events):
+        while self._next < len(self._indexes):
             self.payload = encode_request(self._request())
             if len(self.payload) <= MAX_PAYLOAD_BYTES:
                 return True
+            id = self._batch.events.ids[self.sent[0]]
             size = f"{len(self.payload)} bytes, over the limit of {MAX_PAYLOAD_BYTES}"
-            self.on_ending(
-                PayloadTooLarge(f"event {self.sent[0].id} and its states have {size}: store less state for each key")
-            )
+            self.on_ending(PayloadTooLarge(f"event {id} and its states have {size}: store less state for each key"))
         return False
 
     def on_ending(self, ending: Ending) -> None:
         self._failed_try = None
-        if isinstance(ending, bytes):
+        if not isinstance(ending, PalmError):
             try:
-                return self._on_reply(decode_reply(ending))
+                return self._on_reply(decode_reply(ending if isinstance(ending, bytes) else b"".join(ending)))
             except ValueError:
                 pass
         if len(self.sent) > 1:
             self._isolate_until = self._next + len(self.sent)
             return
         unexpected = "the stage did not answer like a KeyedServer or a WindowedServer: has a middleware changed it?"
-        self.sent[0].error = ending if isinstance(ending, PalmError) else MessageFailed(unexpected)
+        self._batch.events.errors[self.sent[0]] = ending if isinstance(ending, PalmError) else MessageFailed(unexpected)
         self._next += 1
 
     def _request(self) -> Request:
+        batch, events = self._batch, self._batch.events
         max_events = 1 if self._next < self._isolate_until else self._max_events
         while True:
-            self.sent = sent = self._events[self._next : self._next + max_events]
-            slot_of = defaultdict[State, int](count().__next__)
-            slots = [slot_of[state] for event in sent for state in event.states]
-            self._states = list(slot_of)
-            payloads, states = [event.payload for event in sent], [state.value for state in self._states]
+            self.sent = sent = self._indexes[self._next : self._next + max_events]
+            slot_counts, slots = self._assign_slots() if batch.operation == "apply" else ([], [])
+            payloads, states = pick(events.payloads, sent), list(map(batch.states.__getitem__, self._state_keys))
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
-        counts = [len(event.states) for event in sent] if len(slots) > len(sent) else [1] * len(slots)
-        records, ids = [event.record for event in sent], [event.id for event in sent]
-        records = records[:1] if records.count(records[0]) == len(records) else records
-        sequences = [event.sequence or 0 for event in sent]
+        records = pick(events.records, sent)
         return Request(
-            self._operation, ids, payloads, counts, slots, states, records, sequences, True, self._failed_try
+            batch.operation,
+            pick(events.ids, sent),
+            payloads,
+            slot_counts,
+            slots,
+            states,
+            records[:1] if records.count(records[0]) == len(records) else records,
+            [sequence or 0 for sequence in pick(events.sequences, sent)],
+            accepts_bare_results=True,
+            failed_try=self._failed_try,
+            accepts_pieces=True,
         )
+
+    def _assign_slots(self) -> tuple[list[int], list[int]]:
+        """Set `_state_keys` for the events in `sent`, and return the request's `slot_counts` and `slots`."""
+        slot_of, batch = defaultdict[Any, int](count().__next__), self._batch
+        if batch.windows is None:
+            slot_counts = [1] * len(self.sent)
+            slots = list(map(slot_of.__getitem__, pick(batch.events.keys, self.sent)))
+        else:
+            windows = pick(batch.windows, self.sent)
+            slot_counts = list(map(len, windows))
+            slots = list(map(slot_of.__getitem__, chain.from_iterable(windows)))
+        self._state_keys = list(slot_of)
+        return slot_counts, slots
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):
             raise ValueError("the server's reply covers none of the events in the request")
-        if self._operation == "apply":
-            for state, value in zip(self._states, reply.states, strict=True):
-                state.value = value
-            for event, results in zip(self.sent, reply.results, strict=False):
-                event.results = results
+        batch = self._batch
+        if batch.operation == "apply":
+            batch.states.update(zip(self._state_keys, reply.states, strict=True))
+            put(batch.results, self.sent, reply.results)
         else:
-            for event, key in zip(self.sent, reply.keys, strict=False):
-                event.key = key
-            for event, time_us in zip(self.sent, reply.times_us, strict=False):
-                event.time_us = time_us
+            put(batch.events.keys, self.sent, reply.keys)
+            put(batch.events.times_us, self.sent, reply.times_us)
         self._next += reply.answered
         self.took_ns = reply.took_ns
         if reply.next_raises:

@@ -8,10 +8,10 @@ restart, the uncommitted batches run again, starting from the same stored states
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
-from itertools import repeat
-from typing import Any, Sequence
+from typing import Any, NamedTuple, Sequence
 
 from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
@@ -21,9 +21,8 @@ from palm.named_jobs.records import escape_for_storage, pack_error, unpack_error
 from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
-from palm.named_jobs.streams.partitions import Event
+from palm.named_jobs.streams.events import Events, where
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
-from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
@@ -41,6 +40,16 @@ repeated.
 
 IDLE_CHECK_INTERVAL_S = 0.1
 RESET_CHECK_INTERVAL_S = 2.0
+
+
+class _Failure(NamedTuple):
+    """An event that has failed at the stage with the index `stage`."""
+
+    stage: int
+    sequence: int | None
+    id: str
+    payload: bytes
+    error: PalmError
 
 
 class BatchSize:
@@ -68,7 +77,7 @@ class StreamSender:
         self._stages = _stages_of(job, kinds)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
         self._size = BatchSize()
-        self._waiting: list[Event] = []
+        self._waiting = Events()
         """The inputs that are waiting for the next batch."""
         self._is_finished = False
         self._retries = -1
@@ -80,7 +89,7 @@ class StreamSender:
         while not self._is_finished or self._waiting:
             if not self._waiting:
                 self._take_inputs(self._size.limit, self._idle_timeout_s())
-            batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
+            batch = self._waiting.pop_first(self._size.limit)
             if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
                 self._retries = retries
                 for stage in self._windows:
@@ -108,15 +117,14 @@ class StreamSender:
 
     def _take_inputs(self, count: int, timeout_s: float = 0) -> None:
         """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until it has `count` events."""
-        size_bytes = _size_of(self._waiting)
+        size_bytes = self._waiting.size_bytes
         while len(self._waiting) < count and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.shared.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
             records = relative_records_of(inputs.records, inputs.sequences)
-            forms = inputs.forms or repeat(StringForm.OTHER)
-            self._waiting += map(Event, inputs.sequences, inputs.ids, inputs.payloads, records, repeat(None), forms)
+            self._waiting.add(inputs.sequences, inputs.ids, inputs.payloads, records, inputs.forms)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
 
@@ -126,15 +134,16 @@ class StreamSender:
         """
         self._take_inputs(self._size.limit)
         if not isinstance(stage := self._stages[0], StatelessStages):
-            events, first = self._waiting[: self._size.limit], self._next_sequence
-            stage.classify([event for event in events if (event.sequence or 0) >= first])  # a retry may skip the stage
+            sequences, first = self._waiting.sequences[: self._size.limit], self._next_sequence
+            is_new = [(sequence or 0) >= first for sequence in sequences]  # a retry may skip the stage
+            stage.classify(self._waiting, where(is_new))
             self._take_inputs(2 * self._size.limit)  # so that the next call can send its requests at once
 
-    def _process_inputs(self, batch: list[Event]) -> bool:
+    def _process_inputs(self, batch: Events) -> bool:
         """Pass a batch through the route. Returns whether the batch had retried messages."""
-        started_at, changes = time.monotonic(), Changes(size_bytes=_size_of(batch))
-        sequences = [event.sequence for event in batch if event.sequence is not None]
-        events_by_stage: dict[int, list[Event]] = {}
+        started_at, changes = time.monotonic(), Changes(size_bytes=batch.size_bytes)
+        sequences: list[Any] = batch.sequences
+        events_by_stage = defaultdict[int, Events](Events)
         errors: dict[int, PalmError] = {}
         if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
             batch = self._resume(retried, batch, events_by_stage, errors, changes)
@@ -149,11 +158,11 @@ class StreamSender:
     def _resume(
         self,
         retried: list[int],
-        batch: list[Event],
-        events_by_stage: dict[int, list[Event]],
+        batch: Events,
+        events_by_stage: defaultdict[int, Events],
         errors: dict[int, PalmError],
         changes: Changes,
-    ) -> list[Event]:
+    ) -> Events:
         """Restart each retried message at the stage where the message failed, so that earlier stages do not apply the
         message to their state a second time.
 
@@ -162,7 +171,7 @@ class StreamSender:
         text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
         errors.update((sequence, MessageFailed(text)) for sequence in retried)
         wanted, numbers = set(retried), []
-        sources = {event.sequence: event for event in batch}
+        index_of = {sequence: index for index, sequence in enumerate(batch.sequences)}
         from_start: set[int] = set()
         self._job.shared.flush()
         rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
@@ -170,8 +179,8 @@ class StreamSender:
         for sequence in (*rejected, *(row[1] for row in rows)):
             errors.pop(sequence, None)
         for sequence, results in rejected.items():
-            events = [Event(sequence, sources[sequence].id, result) for result in results]
-            events_by_stage.setdefault(len(self._job.route), []).extend(events)
+            count, id = len(results), batch.ids[index_of[sequence]]
+            events_by_stage[len(self._job.route)].add([sequence] * count, [id] * count, results)
         for number, sequence, stage, id, payload, packed, is_queued in rows:
             counted = None
             if isinstance(error := unpack_error(packed), LateEvent):
@@ -181,14 +190,14 @@ class StreamSender:
                 counted = windows_counted_in(error)
             numbers.append((number,))
             if stage:
-                event = Event(sequence, id, payload, sources[sequence].record, counted)
-                events_by_stage.setdefault(stage, []).append(event)
+                record = batch.records[index_of[sequence]]
+                events_by_stage[stage].add([sequence], [id], [payload], [record], counted=counted)
             else:
-                sources[sequence].counted = counted
+                batch.counted[index_of[sequence]] = counted
                 from_start.add(sequence)
         changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
         changes.writes.append(partial(forget_rejected_messages, self._job.id, list(rejected)))
-        return [event for event in batch if event.sequence not in wanted or event.sequence in from_start]
+        return batch.select(where([sequence not in wanted or sequence in from_start for sequence in batch.sequences]))
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -218,7 +227,7 @@ class StreamSender:
 
     def _pass_through(
         self,
-        events_by_stage: dict[int, list[Event]],
+        events_by_stage: dict[int, Events],
         sequences: Sequence[int],
         errors: dict[int, PalmError],
         changes: Changes,
@@ -229,35 +238,25 @@ class StreamSender:
         numbers of the messages that are finished once this batch is done. `errors` holds the errors of the messages
         that have already failed.
         """
-        events: list[Event] = []
-        failures: list[tuple[int, Event, PalmError]] = []
+        events, failures = Events(), list[_Failure]()
         for stage in self._stages:
-            if arriving := events_by_stage.get(stage.index, []) + events:
+            if arriving := events_by_stage.get(stage.index, Events()) + events:
                 events = stage.process(arriving, changes)
-                failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
-                changes.size_bytes += _size_of(events)
-        events = events_by_stage.get(len(self._job.route), []) + events
+                failures += _failures_in(arriving, stage.index)
+                changes.size_bytes += events.size_bytes
+        events = events_by_stage.get(len(self._job.route), Events()) + events
 
         emitted: list[tuple[str, bytes | PalmError]] = []
-        for _, event, error in failures:
+        for _, sequence, id, _, error in failures:
             if isinstance(error, MessageFailed):
-                error.sequence = event.sequence
-            if event.sequence is None:
-                emitted.append((event.id, error))
+                error.sequence = sequence
+            if sequence is None:
+                emitted.append((id, error))
             else:
-                errors.setdefault(event.sequence, error)
-        endings: dict[int | None, Ending] = dict.fromkeys(sequences, ())
-        several: dict[int | None, list[Any]] = {}  # a list for every message would keep the garbage collector busy
-        for event in events:
-            # If another part of the message failed, keep this result, because its state change is also kept.
-            if event.sequence is None or event.sequence in errors:
-                emitted.append((event.id, event.payload))
-            elif (first := endings[event.sequence]) == ():
-                endings[event.sequence] = event.payload
-            else:
-                several.setdefault(event.sequence, [first]).append(event.payload)
-        endings.update((sequence, tuple(payloads)) for sequence, payloads in several.items())
-        endings.update(errors.items())
+                errors.setdefault(sequence, error)
+        endings: Sequence[Ending] = events.payloads
+        if errors or events.sequences != sequences:
+            endings = _endings_of(sequences, events, errors, emitted)
 
         def write(tx: Transaction) -> None:
             for write_change in changes.writes:
@@ -266,7 +265,7 @@ class StreamSender:
 
         self._job.shared.flush()  # the stages rely on there being at most one uncommitted batch
         self._job.shared.set_preparing(bool(self._waiting))
-        self._job.shared.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
+        self._job.shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, write))
 
     # -- the journal --------------------------------------------------------------------------------------------------
 
@@ -288,27 +287,46 @@ class StreamSender:
             [self._job.id, min(sequences), max(sequences)],
         )
 
-    def _write_failures(self, failures: list[tuple[int, Event, PalmError]], tx: Transaction) -> None:
+    def _write_failures(self, failures: list[_Failure], tx: Transaction) -> None:
         if failures:
             tx.executemany(
                 "INSERT INTO palm_stream_failures (job, sequence, stage, is_late, id, payload, error) "
                 "VALUES (?, ?, ?, ?, ?, ?, ?)",
                 [
-                    (
-                        self._job.id,
-                        event.sequence,
-                        stage,
-                        int(isinstance(error, LateEvent)),
-                        escape_for_storage(event.id),
-                    )
-                    + (event.payload, pack_error(error))
-                    for stage, event, error in failures
+                    (self._job.id, sequence, stage, int(isinstance(error, LateEvent)), escape_for_storage(id))
+                    + (payload, pack_error(error))
+                    for stage, sequence, id, payload, error in failures
                 ],
             )
 
 
-def _size_of(events: list[Event]) -> int:
-    return sum([len(event.payload) for event in events])
+def _failures_in(events: Events, stage: int) -> list[_Failure]:
+    if events.errors.count(None) == len(events):
+        return []
+    rows = zip(events.sequences, events.ids, events.payloads, events.errors, strict=True)
+    return [_Failure(stage, sequence, id, payload, error) for sequence, id, payload, error in rows if error is not None]
+
+
+def _endings_of(
+    sequences: Sequence[int],
+    results: Events,
+    errors: dict[int, PalmError],
+    emitted: list[tuple[str, bytes | PalmError]],
+) -> list[Ending]:
+    """Return the results or the error of each message, and add the remaining results to `emitted`."""
+    endings: dict[int, Ending] = dict.fromkeys(sequences, ())
+    several: dict[int, list[Any]] = {}  # a list for every message would keep the garbage collector busy
+    for sequence, id, payload in zip(results.sequences, results.ids, results.payloads, strict=True):
+        # If another part of the message failed, keep this result, because its state change is also kept.
+        if sequence is None or sequence in errors:
+            emitted.append((id, payload))
+        elif (first := endings[sequence]) == ():
+            endings[sequence] = payload
+        else:
+            several.setdefault(sequence, [first]).append(payload)
+    endings.update((sequence, tuple(payloads)) for sequence, payloads in several.items())
+    endings.update(errors)
+    return list(endings.values())
 
 
 def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:

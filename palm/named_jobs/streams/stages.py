@@ -1,7 +1,7 @@
 """The client-side code for each part of a stream's route: stateless stages, a `KeyedServer` or a `WindowedServer`.
 
 Each stage object takes a batch of events and returns the events for the next stage. It marks a failed event by setting
-the event's `error`. It adds its database writes to a `Changes` object, which `StreamSender` commits.
+the event's error. It adds its database writes to a `Changes` object, which `StreamSender` commits.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import time
 import zlib
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain, filterfalse, repeat
 from math import inf
-from typing import Callable, Sequence, TypeVar
+from operator import not_
+from typing import Any, Callable, Iterable, Sequence, TypeVar
 
 import msgspec
 
@@ -23,8 +25,9 @@ from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.records import pack, results_of, unpack
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.streams.events import Events, Indexes, pick, where
 from palm.named_jobs.streams.horizon import Horizon
-from palm.named_jobs.streams.partitions import Event, Operation, PartitionedSender, State
+from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks
 from palm.payloads.column_types import ColumnType
@@ -34,7 +37,6 @@ from palm.wire.source_record import lines_later
 from palm.wire.streams import Description
 
 Value = TypeVar("Value")
-Values = list[bytes | None]
 
 STATE_OVERHEAD_BYTES = 100
 """The approximate memory overhead of holding one key's state, in addition to the size of the state's value."""
@@ -67,16 +69,16 @@ class StatelessStages:
         self._job = job
         self._route = route
 
-    def process(self, events: list[Event], changes: Changes) -> list[Event]:
-        ids, payloads = [event.id for event in events], [event.payload for event in events]
-        records = {index: lines_later(event.record, event.sequence or 0) for index, event in enumerate(events)}
-        inputs = Inputs(range(len(events)), ids, payloads, _forms_of(events), records)
+    def process(self, events: Events, changes: Changes) -> Events:
+        indexes, lines = range(len(events)), [sequence or 0 for sequence in events.sequences]
+        records = dict(enumerate(map(lines_later, events.records, lines)))
+        inputs = Inputs(indexes, events.ids, events.payloads, events.forms_at(indexes), records)
         self._job.shared.set_preparing(False)
         endings, self.gives = self._job.send(self._route, inputs)
-        for event, ending in zip(events, endings, strict=True):
-            event.error, event.results = (ending, ()) if isinstance(ending, PalmError) else (None, ending)
-        _restore_digits(self._job, self.index + len(self._route) - 1, events)
-        return _results_of(events)
+        events.errors = [ending if isinstance(ending, PalmError) else None for ending in endings]
+        results: Results = [() if isinstance(ending, PalmError) else ending for ending in endings]
+        _restore_digits(self._job, self.index + len(self._route) - 1, events, results)
+        return _next_events(events, results)
 
 
 class KeyedStage:
@@ -88,21 +90,14 @@ class KeyedStage:
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
-        self._states: dict[bytes, tuple[State]] = {}
-        """The states of the previous batch, whose commit may still be in progress."""
         job.read(partial(self._server.check_shape, NO_WINDOW))
 
-    def process(self, events: list[Event], changes: Changes) -> list[Event]:
-        events = self.classify(events)
-        previous, states = self._states, dict[bytes, tuple[State]]()
-        for event in events:
-            key = event.key
-            states[key] = event.states = states.get(key) or previous.get(key) or (State(0, key),)
-        self._states = states
-        self._server.apply(events, [state for (state,) in states.values()], changes)
+    def process(self, events: Events, changes: Changes) -> Events:
+        self.classify(events, range(len(events)))
+        results = self._server.apply(events, where(events.keys), None, changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
-        _restore_digits(self._job, self.index, events)
-        return _results_of(events)
+        _restore_digits(self._job, self.index, events, results)
+        return _next_events(events, results)
 
 
 class WindowedStage:
@@ -142,53 +137,49 @@ class WindowedStage:
         self._watermarks = Watermarks(NO_WATERMARK, {}, window.idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
-        self._states: dict[StateKey, State] = {}
-        """The states of the previous batch, whose commit may still be in progress."""
         job.read(partial(self._server.check_shape, self._shape))
         job.read(self._load_watermarks)
 
-    def process(self, events: list[Event], changes: Changes) -> list[Event]:
+    def process(self, events: Events, changes: Changes) -> Events:
         ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
         by_partition, combined = watermarks.by_partition, watermarks.combined
-        events = self.classify(events)
-        times_us = (event.time_us for event in events)
-        clock_limit_us, may_advance = self._horizon.judge(times_us, watermarks.highest, time.time())
-        accepted, late_events = [], []
-        previous, self._states = self._states, {}
-
-        def state_of(state_key: StateKey) -> State:
-            if (state := self._states.get(state_key)) is None:
-                state = self._states[state_key] = previous.get(state_key) or State(*state_key)
-            return state
-
-        for event in events:
-            if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
-                event.error = self._future_error(event)
+        self.classify(events, range(len(events)))
+        indexes = where(events.keys)
+        clock_limit_us, may_advance = self._horizon.judge(
+            pick(events.times_us, indexes), watermarks.highest, time.time()
+        )
+        windows: list[Sequence[StateKey]] = [()] * len(events)
+        late_ends: dict[int, int] = {}
+        for index in indexes:
+            key, time_us, record = events.keys[index], events.times_us[index], events.records[index]
+            if time_us > clock_limit_us and time_us > watermarks.highest + self._ahead_us:
+                events.errors[index] = self._future_error(events.ids[index], time_us)
                 continue
-            ends, partition = ends_of(event.time_us), event.record.file if self._files else event.record.partition
+            ends, partition = ends_of(time_us), record.file if self._files else record.partition
             if isinstance(partition, str) and partition not in by_partition:
                 watermarks.start_file(partition)
             own = by_partition.get(partition, NO_WATERMARK)
-            if event.counted is None:
+            if (counted := events.counted[index]) is None:
                 # Judging by the event's own partition makes the outcome independent of how partitions are interleaved.
                 watermark = own if own > combined else combined
-                event.states = [state_of((end, event.key)) for end in ends if end > watermark]
+                windows[index] = tuple([(end, key) for end in ends if end > watermark])
                 if ends[0] <= watermark:
-                    late_events.append((event, ends[0]))
+                    late_ends[index] = ends[0]
             else:
-                event.states = [state_of((end, event.key)) for end in ends[: len(ends) - event.counted]]
+                windows[index] = [(end, key) for end in ends[: len(ends) - counted]]
                 self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
-            if event.states:
-                accepted.append(event)
-            if event.time_us - late_us > own and may_advance:
-                by_partition[partition] = event.time_us - late_us
-        self._server.apply(accepted, list(self._states.values()), changes, self._reopened_until)
-        for event, end in late_events:
-            event.error = event.error or self._late_error(event, end)
+            if time_us - late_us > own and may_advance:
+                by_partition[partition] = time_us - late_us
+        self._server.apply(events, where(windows), windows, changes, self._reopened_until)
+        for index, end in late_ends.items():
+            if events.errors[index] is None:
+                events.errors[index] = self._late_error(
+                    events.ids[index], events.times_us[index], end, len(windows[index])
+                )
         watermarks.on_events(time.monotonic())
         changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
-        return []
+        return Events()
 
     @property
     def is_held_back(self) -> bool:
@@ -228,7 +219,7 @@ class WindowedStage:
             self.has_open_windows = True
             self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
 
-    def closed_results(self, limit: int, changes: Changes) -> list[Event]:
+    def closed_results(self, limit: int, changes: Changes) -> Events:
         """Return up to `limit` results of closed windows, ordered by window and key, and archive their states."""
         table = self._server.table
         rows = self._server.read(partial(table.page, limit=limit, until=self._watermarks.combined))
@@ -236,7 +227,9 @@ class WindowedStage:
         if rows:
             changes.writes.append(partial(table.archive, rows=rows, now=time.time()))
             changes.size_bytes += sum(len(value) for _, _, value in rows)
-        return [self._window_result(*row) for row in rows]
+        events, results = Events(), [self._window_result(*row) for row in rows]
+        events.add([None] * len(rows), [id for id, _ in results], [payload for _, payload in results])
+        return events
 
     def _advance_to(self, watermark_us: int) -> None:
         size, step, before = self.window.size_us, self.window.step_us, self._watermarks.combined
@@ -271,25 +264,26 @@ class WindowedStage:
         clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
         tx.execute(clear, [*self._key, reset_to])
 
-    def _window_result(self, end_us: int, key: bytes, value: bytes) -> Event:
+    def _window_result(self, end_us: int, key: bytes, value: bytes) -> tuple[str, bytes]:
+        """Return the id and the payload of a window's result."""
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
         id = f"{self._job.shared.prefix}window.{self.index}.{start_us}.{key.decode()}"
         if end_us <= self._reopened_until:  # sinks would take a corrected result with the same id for a duplicate
             id += f".{zlib.crc32(value):08x}"
-        return Event(None, id, msgspec.json.encode(result))
+        return id, msgspec.json.encode(result)
 
-    def _late_error(self, event: Event, end_us: int) -> LateEvent:
-        counted = f"it counts only in {len(event.states)} later windows; " if event.states else ""
+    def _late_error(self, id: str, time_us: int, end_us: int, window_count: int) -> LateEvent:
+        counted = f"it counts only in {window_count} later windows; " if window_count else ""
         return LateEvent(
-            f"event {event.id} with time {_seconds(event.time_us)} reached {self._job.route[self.index]} after the "
+            f"event {id} with time {_seconds(time_us)} reached {self._job.route[self.index]} after the "
             f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
         )
 
-    def _future_error(self, event: Event) -> MessageFailed:
+    def _future_error(self, id: str, time_us: int) -> MessageFailed:
         return MessageFailed(
-            f"event {event.id} has the time {_seconds(event.time_us)}, which is more than {_seconds(self._ahead_us)} s "
+            f"event {id} has the time {_seconds(time_us)}, which is more than {_seconds(self._ahead_us)} s "
             f"ahead of the clock and of the watermark of {self._job.route[self.index]}: `time` must return seconds, "
             "not milliseconds, like the other events (to lift the limit, set ahead=None in its Window)"
         )
@@ -311,32 +305,45 @@ class _StatefulServer:
         self._job = job
         self._index = index
         self._takes = description.takes
-        self._has_json_windows = description.window is not None and description.value_encoding == "json"
-        self._sender = PartitionedSender(self._send, applies_singly=description.applies_singly)
+        self._is_windowed = description.window is not None
+        self._has_json_windows = self._is_windowed and description.value_encoding == "json"
+        # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
+        self._sender = PartitionedSender(self._send, sends_singly=description.applies_singly or job.has_deadline)
+        self._states: States = {}
+        """The states of the previous batch, whose commit may still be in progress."""
 
-    def classify(self, events: list[Event]) -> list[Event]:
-        """Ask the server for the key and time of each event, unless that has been done. Returns the events whose key
-        and time the server could determine.
+    def classify(self, events: Events, indexes: Indexes) -> None:
+        """Ask the server for the keys and times of the events at `indexes`, unless that has been done. Afterwards, each
+        of them has either a key or an error.
         """
-        new = [event for event in events if not event.key and event.error is None]
-        for event in new if _forms_of(new) else ():
-            event.payload = convert(event.payload, StringForm(event.form), self._takes)
-        self._sender.classify(new)
-        return [event for event in events if event.error is None]
+        keys = pick(events.keys, indexes)
+        if any(keys) or any(pick(events.errors, indexes)):
+            indexes = [index for index in pick(indexes, where(list(map(not_, keys)))) if events.errors[index] is None]
+        for index, form in zip(indexes, events.forms_at(indexes), strict=False):
+            events.payloads[index] = convert(events.payloads[index], StringForm(form), self._takes)
+        self._sender.classify(events, indexes)
 
     def apply(
-        self, events: list[Event], states: list[State], changes: Changes, reopened_until: int = NO_WATERMARK
-    ) -> None:
-        """Have the server apply the events to `states`, which are all of the events' states."""
-        if new := {(state.window_end, state.key): state for state in states if not state.is_loaded}:
-            self._load(new, reopened_until)
-        before = [state.value for state in states]
-        self._sender.apply(events)
-        if self._has_json_windows and self._job.shared.types.is_untyped_stage(self._index, is_windowed=True):
-            _restore_window_digits(events, states, before, self._job.shared.types.source)
-        after = [state.value for state in states]
-        changes.writes.append(partial(self._save, states, before, after))
-        changes.size_bytes += sum(map(len, filter(None, after))) + STATE_OVERHEAD_BYTES * len(states)
+        self,
+        events: Events,
+        indexes: Indexes,
+        windows: Sequence[Sequence[StateKey]] | None,
+        changes: Changes,
+        reopened_until: int = NO_WATERMARK,
+    ) -> Results:
+        """Load the states of the events at `indexes`, and continue as `PartitionedSender.apply`."""
+        keys = dict.fromkeys(pick(events.keys, indexes) if windows is None else chain.from_iterable(windows))
+        before: States = dict(zip(keys, map(self._states.get, keys), strict=True))
+        if new := list(filterfalse(self._states.__contains__, keys)):
+            before.update(zip(new, self._load(list(self._table_keys(new)), reopened_until), strict=True))
+        self._states = after = before.copy()
+        results = self._sender.apply(events, indexes, after, windows)
+        types = self._job.shared.types
+        if windows and self._has_json_windows and types.is_untyped_stage(self._index, is_windowed=True):
+            _restore_window_digits(events, windows, before, after, types.source)
+        changes.writes.append(partial(self._save, before, after))
+        changes.size_bytes += sum(map(len, filter(None, after.values()))) + STATE_OVERHEAD_BYTES * len(after)
+        return results
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
@@ -355,17 +362,20 @@ class _StatefulServer:
             [self._job.id, self._index, shape, NO_WATERMARK],
         )
 
-    def _load(self, states: dict[StateKey, State], reopened_until: int) -> None:
-        values = self._job.read(partial(self.table.load, state_keys=states))
-        if reopened := {key for key in states if key[0] <= reopened_until and key not in values}:
-            values |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
-        for state_key, state in states.items():
-            state.value, state.is_loaded = values.get(state_key), True
+    def _table_keys(self, keys: Iterable[Any]) -> Iterable[StateKey]:
+        """Convert the keys of `States` to those of the table."""
+        return keys if self._is_windowed else zip(repeat(0), keys)
 
-    def _save(self, states: list[State], before: Values, after: Values, tx: Transaction) -> None:
-        """Store the states that a batch has changed. The next batch may already have replaced `State.value`."""
-        values = zip(states, before, after, strict=True)
-        self.table.save(tx, ((state.window_end, state.key, new) for state, old, new in values if new != old))
+    def _load(self, keys: list[StateKey], reopened_until: int) -> Iterable[bytes | None]:
+        values = self._job.read(partial(self.table.load, state_keys=keys))
+        if reopened := {key for key in keys if key[0] <= reopened_until and key not in values}:
+            values |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
+        return map(values.get, keys)
+
+    def _save(self, before: States, after: States, tx: Transaction) -> None:
+        """Store the states that a batch has changed."""
+        rows = zip(self._table_keys(after), before.values(), after.values(), strict=True)
+        self.table.save(tx, ((end, key, new) for (end, key), old, new in rows if new != old))
 
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         if operation == "apply":
@@ -373,48 +383,46 @@ class _StatefulServer:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
 
 
-def _restore_window_digits(events: list[Event], states: list[State], before: Values, types: ColumnType) -> None:
+def _restore_window_digits(
+    events: Events, windows: Sequence[Sequence[StateKey]], before: States, after: States, types: ColumnType
+) -> None:
     """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
-    originals = {state: [value] if value else [] for state, value in zip(states, before, strict=True)}
-    for event in events:
-        for state in event.states if event.error is None else ():
-            originals[state].append(event.payload)
-    for state, payloads in originals.items():
-        if state.value and has_long_number(joined := b",".join(payloads)):
-            state.value = restore_numbers(state.value, b"[%b]" % joined, [types])
+    originals = {key: [value] if value else [] for key, value in before.items()}
+    for payload, keys, error in zip(events.payloads, windows, events.errors, strict=True):
+        for key in keys if error is None else ():
+            originals[key].append(payload)
+    for key, payloads in originals.items():
+        if (value := after[key]) and has_long_number(joined := b",".join(payloads)):
+            after[key] = restore_numbers(value, b"[%b]" % joined, [types])
 
 
-def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:
+def _restore_digits(job: SenderContext, index: int, events: Events, results: Results) -> None:
     """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
-    if not job.shared.types.is_untyped_stage(index, is_windowed=False):
-        return
-    for event in events if job.shared.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
-        if event.payload.startswith(b"{") and job.shared.types.may_lose_digits(event.payload):
-            event.results = tuple(
-                restore_numbers(result, event.payload, job.shared.types.source) for result in results_of(event.results)
-            )
+    types = job.shared.types
+    if types.is_untyped_stage(index, is_windowed=False) and types.may_lose_digits(b" ".join(events.payloads)):
+        for n, payload in enumerate(events.payloads):
+            if payload.startswith(b"{") and types.may_lose_digits(payload):
+                results[n] = tuple(restore_numbers(result, payload, types.source) for result in results_of(results[n]))
 
 
-def _forms_of(events: list[Event]) -> str:
-    """Return the value of `Inputs.forms` for the events."""
-    forms = "".join([event.form for event in events])
-    return forms if forms.strip(StringForm.OTHER) else ""
-
-
-def _results_of(events: list[Event]) -> list[Event]:
+def _next_events(events: Events, results: Results) -> Events:
     """Return the results of the events as new events for the next stage.
 
     If an event has several results, their ids are the event's id followed by `#0`, `#1` and so on.
     """
-    next_events = []
-    for event in events:
-        if isinstance(results := event.results, bytes):
-            next_events.append(Event(event.sequence, event.id, results, event.record))
-        else:
-            next_events += [
-                Event(event.sequence, event.id if len(results) == 1 else f"{event.id}#{n}", result, event.record)
-                for n, result in enumerate(results)
-            ]
+    origins: Indexes = range(len(events))
+    ids, payloads = events.ids, list[Any](results)
+    if set(map(type, results)) != {bytes}:
+        groups = list(map(results_of, results))
+        origins = [index for index, group in enumerate(groups) for _ in group]
+        ids = [
+            id if len(group) == 1 else f"{id}#{n}"
+            for id, group in zip(ids, groups, strict=True)
+            for n in range(len(group))
+        ]
+        payloads = list(chain.from_iterable(groups))
+    next_events = Events()
+    next_events.add(pick(events.sequences, origins), ids, payloads, pick(events.records, origins))
     return next_events
 
 

@@ -15,11 +15,12 @@ from contextvars import copy_context
 from functools import reduce, wraps
 from itertools import count, cycle, repeat
 from operator import or_
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, Union, cast, get_args, get_origin
 
 import msgspec
 
 from palm.core.kinds import Traits
+from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.windows import WindowSpec, microseconds_of
 from palm.errors import BadRequest
 from palm.payloads.codecs import (
@@ -46,6 +47,7 @@ from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import MAX_KEY_BYTES, Description, FailedTry, Reply, Request
 
 Function = Callable[..., Any]
+Answer = bytes | Iterator[bytes]
 _UNORDERED = (dict, set, frozenset)
 
 MAX_REQUEST_NS = 1_000_000_000
@@ -73,7 +75,7 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
 
     @wraps(function)
-    def answer(payload: bytes) -> bytes:
+    def answer(payload: bytes) -> Answer:
         call = _Call(payload, budget_ns)
         if call.request.operation == "describe":
             return streams.encode(stage.description)
@@ -81,10 +83,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         with call:
             for index in call.events():
                 copy_context().run(handle, call, index)
-        return streams.encode(call.reply)
+        return call.answer()
 
     @wraps(function)
-    async def answer_async(payload: bytes) -> bytes:
+    async def answer_async(payload: bytes) -> Answer:
         assert isinstance(stage, _KeyedStage), "only a keyed stage can be async"
         call = _Call(payload, budget_ns)
         if call.request.operation != "apply":
@@ -92,7 +94,7 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         with call:
             for index in call.events():
                 await await_in_context(copy_context(), stage.apply_async(call, index))
-        return streams.encode(call.reply)
+        return call.answer()
 
     return answer_async if is_async else answer
 
@@ -116,6 +118,7 @@ class _Call:
         self.request: Request = request
         self.reply = Reply(states=request.states)
         self.results_bytes = self.used_slots = 0
+        self.max_payload_bytes: int = cast(Any, work.invocation).router.limit  # `Invocation` imports this module
         self._work = work
         self._began_at = work.now()
         self._stop_at = self._began_at + budget_ns
@@ -125,13 +128,13 @@ class _Call:
         generator past it.
         """
         request, reply, work, now, stop_at = self.request, self.reply, self._work, self._work.now, self._stop_at
-        records = cycle(request.records or [NO_RECORD])
+        records, max_bytes = cycle(request.records or [NO_RECORD]), min(MAX_RESULTS_BYTES, self.max_payload_bytes)
         for index, work.event_id, work.event_record, work.event_sequence in zip(
             count(), request.ids, records, request.sequences or repeat(0)
         ):
             yield index
             reply.answered = index + 1
-            if self.results_bytes > MAX_RESULTS_BYTES or now() >= stop_at:
+            if self.results_bytes > max_bytes or now() >= stop_at:
                 return
 
     def __enter__(self) -> None:
@@ -142,9 +145,23 @@ class _Call:
         if error is not None and len(self.request.events) > 1:
             raise DeferError(error, self._reply_with)
 
-    def _reply_with(self, failed_try: FailedTry) -> bytes:
+    def _reply_with(self, failed_try: FailedTry) -> Answer:
         self.reply.next_raises, self.reply.failed_try = True, failed_try
-        return streams.encode(self.reply)
+        return self.answer()
+
+    def answer(self) -> Answer:
+        """Encode the reply. Each event's output fits into a payload, but the output of all of them may need several."""
+        encoded, limit = streams.encode(self.reply), self.max_payload_bytes
+        if len(encoded) <= limit or not self.request.accepts_pieces:
+            return encoded
+        return (encoded[start : start + limit] for start in range(0, len(encoded), limit))
+
+    def output_error(self, size: int) -> RefusedResult:
+        text = (
+            f"returned {size} bytes of state and results for one event, over the limit of {self.max_payload_bytes} "
+            f"(set the class's max_payload_bytes = ..., up to {PAYLOAD_CEILING_BYTES})"
+        )
+        return RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
 
 
 class _KeyedStage:
@@ -190,17 +207,23 @@ class _KeyedStage:
             )
         state, result = returned
         results: bytes | tuple[bytes, ...] = ()
+        size = 0
         if isinstance(result, list) or hasattr(result, "__next__"):
             results = tuple(_as_bytes(self._encode_result(value), "result") for value in result if value is not None)
-            call.results_bytes += sum(map(len, results))
+            size = sum(map(len, results))
         elif result is not None:
-            only = _as_bytes(self._encode_result(result), "result")
-            results = only if call.request.accepts_bare_results else (only,)
-            call.results_bytes += len(only)
-        encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
+            if type(only := self._encode_result(result)) is not bytes:
+                raise _not_bytes(only, "result")
+            results, size = only if call.request.accepts_bare_results else (only,), len(only)
+        if state is not None:
+            if type(state := self._encode_state(state)) is not bytes:
+                raise _not_bytes(state, "state")
+            size += len(state)
+        if size > call.max_payload_bytes:
+            raise call.output_error(size)
         states, slot = call.reply.states, call.request.slots[index]
-        call.results_bytes += len(encoded or b"") - len(states[slot] or b"")
-        states[slot] = encoded
+        call.results_bytes += size - len(states[slot] or b"")
+        states[slot] = state
         call.reply.results.append(results)
 
 
@@ -232,11 +255,14 @@ class _WindowedStage:
         """
         request, states, first = call.request, call.reply.states, call.used_slots
         call.used_slots += request.slot_counts[index]
-        event, changes = request.events[index], []
+        event, changes, size = request.events[index], [], 0
         for slot in request.slots[first : call.used_slots]:
             before = states[slot]
             after = self._encode(self._decode(event)) if before is None else self._combine(before, event)
             changes.append((slot, _as_bytes(after, "value")))
+            size += len(after)
+        if size > call.max_payload_bytes:
+            raise call.output_error(size)
         for slot, value in changes:
             call.results_bytes += len(value) - len(states[slot] or b"")
             states[slot] = value
@@ -289,8 +315,12 @@ def _microseconds(time: Any) -> int:
 
 def _as_bytes(value: object, kind: str) -> bytes:
     if type(value) is not bytes:
-        raise _bad_result(f"returned a {kind} of type {type(value).__name__}: add type hints, or return bytes")
+        raise _not_bytes(value, kind)
     return value
+
+
+def _not_bytes(value: object, kind: str) -> RefusedResult:
+    return _bad_result(f"returned a {kind} of type {type(value).__name__}: add type hints, or return bytes")
 
 
 def _bad_result(text: str) -> RefusedResult:

@@ -16,6 +16,7 @@ import palm
 from palm import DeadLettered, HandlerFailed, KeyedServer, MessageFailed, ReduceServer, RegisteredServer, SourceServer
 from palm.errors import BadRequest
 from palm.named_jobs import runner
+from palm.named_jobs.streams import partitions
 from palm.named_jobs.streams.partitions import MIN_PARTITIONS, PartitionedSender
 from palm.named_jobs.streams.sender import MIN_BATCH
 from palm.testing import simulate
@@ -55,6 +56,13 @@ class Text(RegisteredServer):
 def repaired() -> Iterator[None]:
     yield
     BROKEN.clear()
+
+
+@pytest.fixture
+def few_partitions(monkeypatch) -> None:
+    """Make even a small batch put several events into each request."""
+    monkeypatch.setattr(partitions, "MAX_PARTITIONS", 2)
+    monkeypatch.setattr(partitions, "MIN_PARTITIONS", 2)
 
 
 def results(run) -> list[list[str]]:
@@ -165,6 +173,7 @@ def test_context_variables_end_with_their_event(function) -> None:
     [({}, False), ({"retries": 2}, True), ({"timeout": 1}, False), ({"retries": 1, "process": True}, False)],
     ids=str,
 )
+@pytest.mark.usefixtures("few_partitions")
 def test_each_event_runs_as_often_as_a_message_of_its_own_would(options: dict, is_async: bool, caplog) -> None:
     """An event names what the function does on each try. Errors reach the log with their exception."""
     calls, errors = Counter(), {"raise": ValueError, "exit": SystemExit}
@@ -186,15 +195,17 @@ def test_each_event_runs_as_often_as_a_message_of_its_own_would(options: dict, i
 
     def key(self, event: str) -> str:
         calls[event, "key"] += 1
-        return {"a": "a", "b": "b"}[event[0]]
+        time.sleep(1.5 * (event[0] == "!"))
+        return {"a": "a", "b": "b", "!": "a"}[event[0]]
 
     rng, steps = random.Random(1), ["ok"] * 4 + [*errors, "hang" if "timeout" in options else "raise"]
-    events = [" ".join([rng.choice("aaaabbbb?"), str(n), *rng.choices(steps, k=3)]) for n in range(50)]
+    names = "aaaabbbb?" + "!" * ("timeout" in options)  # `key` raises for "?", and hangs for "!"
+    events = [" ".join([rng.choice(names), str(n), *rng.choices(steps, k=3)]) for n in range(50)]
     expected_calls, counts, expected = Counter((event, "key") for event in events), Counter(), []
     for event in events:
         name, _, *steps = event.split()
-        ending = "KeyError"
-        for tries, step in enumerate(steps[: 1 + options.get("retries", 0)] if name != "?" else [], 1):
+        ending = "TimeoutError" if name == "!" else "KeyError"
+        for tries, step in enumerate(steps[: 1 + options.get("retries", 0)] if name in "ab" else [], 1):
             expected_calls[event, tries], counts[name] = 1, counts[name] + (step == "ok")
             ending = {"ok": [counts[name]], "raise": "ValueError", "exit": "SystemExit", "hang": "TimeoutError"}[step]
             if step != "raise":
@@ -210,6 +221,67 @@ def test_each_event_runs_as_often_as_a_message_of_its_own_would(options: dict, i
     assert "process" in options or any(
         record.exc_info and record.exc_info[0] is ValueError for record in caplog.records
     )
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("few_partitions")
+def test_outputs_of_any_number_and_size_equal_the_serial_computation(seed: int, monkeypatch) -> None:
+    """Each function runs once for each event, even if a reply is larger than a payload may be. In the first seed, every
+    event has exactly one result, which the client handles by column.
+    """
+    limit, rng, calls = 20_000, random.Random(seed), Counter()
+    monkeypatch.setattr(partitions, "MAX_REQUEST_EVENTS", rng.choice([3, 40]))
+
+    def step(state: str | None, event: list[int]) -> tuple[str | None, list[str] | str]:
+        number, _, count, size = event
+        if count < 0:
+            raise ValueError
+        results = [f"{state}>{number}".ljust(size)] * count
+        return None if number % 7 == 0 else str(number), results[0] if count == 1 else results
+
+    class Sized(KeyedServer):
+        max_payload_bytes = limit
+
+        def key(self, event: list[int]) -> int:
+            calls["key", event[0]] += 1
+            return 12 // event[1]
+
+        @palm.function(process=seed == 3)
+        def update(self, state: str | None, event: list[int]) -> tuple[str | None, list[str] | str]:
+            calls["update", event[0]] += 1
+            return step(state, event)
+
+    keys, counts = (range(5), [-1, 0, 1, 1, 1, 2]) if seed else (range(1, 5), [1])
+    sizes = [0, 0, limit // 3, limit - 10] + [limit + 1] * bool(seed)
+    events = [[n, rng.choice(keys), rng.choice(counts), rng.choice(sizes)] for n in range(120)]
+    states, expected = {}, []
+    for event in events:
+        _, key, count, size = event
+        if not key or count < 0 or count * size > limit:
+            expected.append("PayloadTooLarge" if key and count > 0 else "ValueError" if key else "ZeroDivisionError")
+            continue
+        states[12 // key], output = step(states.get(12 // key), event)
+        expected.append([output] if count == 1 else output)
+    with simulate(Sized, name="sized", instances=2) as sim:
+        run = sim.client().run("events", events, "sized.update", returns=str)
+        assert [outcome.error.kind if outcome.error else outcome.results for outcome in run.outcomes()] == expected
+        assert dict(run.stream.states(returns=str)) == {key: state for key, state in states.items() if state}
+    assert calls == Counter([("key", event[0]) for event in events] + [("update", e[0]) for e in events if e[1]])
+
+
+def test_event_that_misses_its_deadline_makes_no_other_run_again() -> None:
+    calls = Counter[int]()
+
+    class Late(Ids):
+        def update(self, total: int | None, number: int) -> tuple[int, None]:
+            calls[number] += 1
+            time.sleep(1.5 * (number == 4))
+            return (total or 0) + number, None
+
+    with simulate(Late, name="late") as sim:
+        run = sim.client().run("numbers", range(0, 12, 2), "late.update", deadline=1)
+        assert [failure.sequence for failure in run.failures()] == [2]
+    assert calls == Counter(range(0, 12, 2))
 
 
 def test_event_that_kills_its_instances_fails_alone() -> None:

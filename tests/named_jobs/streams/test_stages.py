@@ -2,24 +2,27 @@
 
 from unittest import mock
 
-from palm.named_jobs.streams.partitions import Event
+from palm.named_jobs.streams.events import Events
 from palm.named_jobs.streams.stages import Changes, KeyedStage
 
 
 def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
     """The simulated journal makes readers wait for a commit, so no scenario can show this."""
     committed = {(0, b"a"): b"1", (0, b"b"): b"1", (0, b"c"): b"1"}
-    stage = KeyedStage(mock.MagicMock(id=1), 0, mock.Mock())
+    stage = KeyedStage(mock.MagicMock(id=1), 0, mock.Mock(window=None))
     stage._job.read = lambda query: query(None)
     stage._server.table = mock.Mock(load=lambda tx, state_keys: {key: committed[key] for key in state_keys})
     seen = []
 
-    def apply(events):
-        a, b, c = (event.states[0] for event in events)
-        seen.append([a.value, b.value, c.value])
-        a.value, b.value = b"2", None
+    def apply(events, indexes, states, windows):
+        seen.append(list(states.values()))
+        states.update({b"a": b"2", b"b": None})
+        return [()] * len(events)
 
     stage._server._sender = mock.Mock(apply=apply)
+    events = Events()
+    events.add(range(3), "xyz", [b""] * 3)
+    events.keys = [key for _, key in committed]
     for _ in range(2):
-        stage.process([Event(0, "id", b"", key=key) for _, key in committed], Changes())
+        stage.process(events, Changes())
     assert seen == [[b"1", b"1", b"1"], [b"2", None, b"1"]]

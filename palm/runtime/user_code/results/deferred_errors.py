@@ -14,7 +14,7 @@ from palm.wire.streams import FailedTry
 class DeferError(Exception):
     """Tells the `Runner` to log `error`, but to make the result of `reply_with` the message's outcome."""
 
-    def __init__(self, error: BaseException, reply_with: Callable[[FailedTry], bytes]) -> None:
+    def __init__(self, error: BaseException, reply_with: Callable[[FailedTry], object]) -> None:
         super().__init__(error)
         self.error = error
         self.reply_with = reply_with

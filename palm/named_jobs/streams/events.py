@@ -1,0 +1,114 @@
+"""`Events`, a batch of a stream's events that is stored by column.
+
+Most steps need only a few fields of each event. With a list for each field, such a step is one call of a built-in
+function, and no Python code runs for each event. A subset of a batch is given as `Indexes`.
+"""
+
+from __future__ import annotations
+
+from itertools import compress
+from operator import itemgetter
+from typing import Iterable, Sequence, TypeVar
+
+import msgspec
+from msgspec.structs import astuple
+
+from palm.errors import PalmError
+from palm.payloads.declared import StringForm
+from palm.wire.source_record import NO_RECORD, Record
+
+Value = TypeVar("Value")
+
+Indexes = Sequence[int]
+"""Positions in a batch, in ascending order. A `range` is much faster than a list."""
+
+
+class Events(msgspec.Struct):
+    """Events that are passing through the route of a stream. All the lists have the same length.
+
+    The columns from `keys` on are filled by the stage that is processing the events.
+    """
+
+    sequences: list[int | None] = []
+    """The sequence number of the source message that produced the event, or None for the result of a window."""
+    ids: list[str] = []
+    payloads: list[bytes] = []
+    records: list[Record] = []
+    """The record of the source message, with a line that is relative to its sequence number."""
+    forms: list[str] = []
+    """For an event from the source, how a string in its payload is encoded."""
+    counted: list[int | None] = []
+    """For a late event that is being replayed, the number of its windows in which it has already been counted."""
+    keys: list[bytes] = []
+    times_us: list[int] = []
+    errors: list[PalmError | None] = []
+
+    def __len__(self) -> int:
+        return len(self.payloads)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.payloads))
+
+    def add(
+        self,
+        sequences: Iterable[int | None],
+        ids: Iterable[str],
+        payloads: Sequence[bytes],
+        records: Sequence[Record] = (),
+        forms: str = "",
+        counted: int | None = None,
+    ) -> None:
+        """Append events that no stage is processing yet."""
+        count = len(payloads)
+        self.sequences += sequences
+        self.ids += ids
+        self.payloads += payloads
+        self.records += records or [NO_RECORD] * count
+        self.forms += forms or [StringForm.OTHER] * count
+        self.counted += [counted] * count
+        self.keys += [b""] * count
+        self.times_us += [0] * count
+        self.errors += [None] * count
+
+    def __add__(self, other: Events) -> Events:
+        """Concatenate two batches. If one of them is empty, the result is the other, and not a copy."""
+        if not (self and other):
+            return self or other
+        return Events(*(first + second for first, second in zip(astuple(self), astuple(other), strict=True)))
+
+    def select(self, indexes: Indexes) -> Events:
+        return Events(*(list(pick(column, indexes)) for column in astuple(self)))
+
+    def pop_first(self, count: int) -> Events:
+        first = Events(*(column[:count] for column in astuple(self)))
+        for column in astuple(self):
+            del column[:count]
+        return first
+
+    def forms_at(self, indexes: Indexes) -> str:
+        """Return the value of `Inputs.forms` for some of the events."""
+        forms = "".join(pick(self.forms, indexes))
+        return "" if forms == StringForm.OTHER * len(forms) else forms
+
+
+def where(conditions: Sequence[object]) -> Indexes:
+    """Return the indexes of the true values."""
+    indexes = range(len(conditions))
+    return indexes if all(conditions) else list(compress(indexes, conditions))
+
+
+def pick(column: Sequence[Value], indexes: Indexes) -> Sequence[Value]:
+    if isinstance(indexes, range):
+        return column[indexes.start : indexes.stop]
+    return itemgetter(*indexes)(column) if len(indexes) > 1 else [column[index] for index in indexes]
+
+
+def put(column: list[Value], indexes: Indexes, values: Sequence[Value]) -> None:
+    """Store the values at the first `len(values)` indexes."""
+    indexes = indexes[: len(values)]
+    if isinstance(indexes, range):
+        column[indexes.start : indexes.stop] = values[: len(indexes)]
+    else:
+        for index, value in zip(indexes, values, strict=False):
+            column[index] = value
