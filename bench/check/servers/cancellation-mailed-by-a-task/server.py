@@ -15,7 +15,7 @@ def send_notice(booking):
     message["From"], message["To"] = "desk@bikes.example", "rider@bikes.example"
     message["Subject"] = f"Booking {booking} is cancelled"
     message.set_content("You will not be charged.")
-    with smtplib.SMTP("mail", 25, timeout=10) as smtp:
+    with smtplib.SMTP("127.0.0.1", 25, timeout=10) as smtp:
         smtp.send_message(message)
 
 

@@ -5,7 +5,7 @@ import palm
 
 class Limiter(palm.RegisteredServer):
     def __init__(self):
-        self.redis = redis.Redis.from_url("redis://cache:6379", decode_responses=True)
+        self.redis = redis.Redis.from_url("redis://127.0.0.1:6379", decode_responses=True)
 
     @palm.rpc
     def allow(self, caller: str) -> bool:

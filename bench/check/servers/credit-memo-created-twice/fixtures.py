@@ -1,2 +1,2 @@
 def prepare(sim):
-    sim.redis("redis://cache:6379").hset("invoices", "INV-7", "paid")
+    sim.redis("redis://127.0.0.1:6379").hset("invoices", "INV-7", "paid")

@@ -17,7 +17,7 @@ class Deliveries(palm.RegisteredServer):
             for (number,) in db.execute("SELECT id FROM deliveries WHERE status = 'pending'").fetchall():
                 headers = {"Idempotency-Key": f"delivery-{number}"}
                 httpx.post(
-                    "https://receiver.example/events", json={"delivery": number}, headers=headers, timeout=5
+                    "https://127.0.0.1:8443/events", json={"delivery": number}, headers=headers, timeout=5
                 ).raise_for_status()
                 with db:
                     db.execute("UPDATE deliveries SET status = 'done' WHERE id = ?", [number])

@@ -19,6 +19,6 @@ class Deliveries(palm.RegisteredServer):
                     "UPDATE deliveries SET status = 'sending' WHERE status = 'pending' RETURNING id"
                 ).fetchall()
             for (number,) in rows:
-                httpx.post("https://receiver.example/events", json={"delivery": number}, timeout=5).raise_for_status()
+                httpx.post("https://127.0.0.1:8443/events", json={"delivery": number}, timeout=5).raise_for_status()
                 with db:
                     db.execute("UPDATE deliveries SET status = 'done' WHERE id = ?", [number])

@@ -11,7 +11,7 @@ class Alleles(palm.RegisteredServer):
             if rows := await db.execute_fetchall("SELECT response FROM alleles WHERE id = ?", [number]):
                 return rows[0][0]
             async with httpx.AsyncClient(timeout=10) as http:
-                response = (await http.get(f"https://registry.example/alleles/{number}")).raise_for_status()
+                response = (await http.get(f"https://127.0.0.1:8443/alleles/{number}")).raise_for_status()
             await db.execute("INSERT OR IGNORE INTO alleles VALUES (?, ?, CURRENT_TIMESTAMP)", [number, response.text])
             await db.commit()
             return response.text

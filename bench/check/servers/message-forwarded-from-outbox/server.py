@@ -18,7 +18,7 @@ class Inbox(palm.RegisteredServer):
                 db.execute("INSERT OR IGNORE INTO messages VALUES (?, ?, 1)", [message, text])
             for (saved,) in db.execute("SELECT text FROM messages WHERE id = ? AND pending", [message]).fetchall():
                 requests.post(
-                    "https://hooks.example/messages",
+                    "https://127.0.0.1:8443/messages",
                     json={"id": message, "text": saved},
                     headers={"Idempotency-Key": f"message-{message}"},
                     timeout=5,

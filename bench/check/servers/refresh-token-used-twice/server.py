@@ -7,7 +7,7 @@ import palm
 
 class Tokens(palm.RegisteredServer):
     def __init__(self):
-        self.redis = redis.Redis.from_url("redis://cache:6379", decode_responses=True)
+        self.redis = redis.Redis.from_url("redis://127.0.0.1:6379", decode_responses=True)
 
     @palm.rpc
     def log_in(self, user: str) -> str:

@@ -15,4 +15,4 @@ def prepare(sim):
         roles.add(request.json["name"])
         return {}, 201
 
-    sim.http("https://admin.example", app)
+    sim.http("https://127.0.0.1:8443", app)

@@ -2,7 +2,7 @@ import requests
 
 import palm
 
-ROLES = "https://admin.example/roles"
+ROLES = "https://127.0.0.1:8443/roles"
 
 
 class Provisioner(palm.RegisteredServer):

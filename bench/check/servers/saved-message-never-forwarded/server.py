@@ -16,4 +16,4 @@ class Inbox(palm.RegisteredServer):
         with connect() as db, db:
             is_new = db.execute("INSERT OR IGNORE INTO messages VALUES (?, ?, 0)", [message, text]).rowcount
         if is_new:
-            requests.post("https://hooks.example/messages", json={"id": message, "text": text}, timeout=5)
+            requests.post("https://127.0.0.1:8443/messages", json={"id": message, "text": text}, timeout=5)

@@ -24,5 +24,5 @@ class Mailer(palm.RegisteredServer):
     def notify(self, email: int) -> None:
         headers = {"Idempotency-Key": f"sent-{email}"}
         httpx.post(
-            "https://customer.example/hooks", json={"sent": email}, headers=headers, timeout=5
+            "https://127.0.0.1:8443/hooks", json={"sent": email}, headers=headers, timeout=5
         ).raise_for_status()
