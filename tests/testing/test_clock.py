@@ -139,6 +139,37 @@ def test_files_that_a_server_changes_age_in_simulated_time(sim):
     assert ages == dict.fromkeys(FILE_CHANGES, 2)
 
 
+@pytest.mark.parametrize("by_test", [False, True])
+def test_folders_and_the_files_of_the_test_age_in_simulated_time(sim, by_test):
+    changes = {
+        "write": lambda folder: (folder / "new").write_text("x"),
+        "touch": lambda folder: (folder / "new").touch(),
+        "mkdir": lambda folder: (folder / "new").mkdir(),
+        "remove": lambda folder: (folder / "old").unlink(),
+        "rename": lambda folder: (folder / "old").rename(folder / "other"),
+    }
+
+    class Files(RegisteredServer):
+        def change(self, name: str) -> None:
+            changes[name](sim.folder / name)
+
+        def ages(self, name: str) -> dict:
+            paths = [sim.folder / name, *(sim.folder / name).iterdir()]
+            return {path.name: round(time.time() - path.stat().st_mtime) for path in paths}
+
+    sim.serve(Files, name="files")
+    client = sim.client()
+    for name, change in changes.items():
+        (folder := sim.folder / name).mkdir()
+        (folder / "old").touch()
+        os.utime(folder / "old", (time.time(),) * 2)
+        sim.run(3)
+        change(folder) if by_test else client.call("files.change", name)
+        sim.run(2)
+        expected = {name: 2} | {path.name: 2 if path.name == "new" else 5 for path in folder.iterdir()}
+        assert client.call("files.ages", name, returns=dict) == expected
+
+
 def test_the_pickle_support_of_another_fake_clock_survives(monkeypatch):
     monkeypatch.setitem(copyreg.dispatch_table, datetime, datetime.__reduce__)
     with Simulation():

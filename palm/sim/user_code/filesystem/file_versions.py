@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import posix  # the sandbox patches `os`
 import stat
+import time
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
@@ -11,6 +13,9 @@ from typing import Any
 
 MAX_COMPARED_FILES = 200
 """With more files, none is reported. Files are compared whenever a server's code blocks, which would take too long."""
+
+_IMPORTED_NS = time.time_ns() - 1_000_000_000
+"""No file of a simulation has an earlier real time, even if the file system's clock is coarse."""
 
 
 class FileVersions:
@@ -20,6 +25,7 @@ class FileVersions:
         self.folder: Path | None = None
         self._paths: set[str] = set()
         self._ignored: set[str] = set()
+        self._changed_by_test: dict[str, int] = {}
         self._versions: dict[tuple[int, int], tuple[int, int]] = {}
         """Keyed by device and inode, so that renaming a file does not count as writing it."""
 
@@ -40,6 +46,19 @@ class FileVersions:
         with suppress(OSError):
             status = os.stat(file)
             self._versions[status.st_dev, status.st_ino] = _version(status)
+
+    def note_change_by_test(self, path: str, wall_ns: int) -> None:
+        """Remember the simulated time of a change. It is set later, because the test may still be writing."""
+        self._changed_by_test[path] = wall_ns
+
+    def set_simulated_times(self) -> None:
+        """Replace the real modification times of the files that the test has changed. Times that it chose are kept."""
+        while self._changed_by_test:
+            path, wall_ns = self._changed_by_test.popitem()
+            with suppress(OSError, ValueError):
+                status = os.lstat(path)
+                if _IMPORTED_NS <= status.st_mtime_ns <= status.st_ctime_ns:
+                    posix.utime(path, ns=(wall_ns, wall_ns), follow_symlinks=False)
 
     def find_changed(self) -> list[str]:
         """Return the files that are not empty and have changed since the last call, other than by simulated writes."""

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from palm.sim.user_code import effects
 from palm.sim.user_code.concurrency.locks import RLock
 from palm.sim.user_code.effects import Process, current_process
-from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
+from palm.sim.user_code.environment import Environment, current_environment, outside_user_code, thread
 from palm.sim.user_code.filesystem import file_backups
 from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.sim.user_code.patching.patches import Patches, in_user_code
@@ -130,9 +130,11 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         opener: Any = None,
     ) -> Any:
         open_it = partial(real, file, mode, buffering, encoding, errors, newline, closefd, opener)
-        if current_environment() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
-            return open_it()
         writes = not set(mode).isdisjoint("wax+")
+        if current_environment() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
+            if writes:
+                _note_change_by_test(file)
+            return open_it()
         if writes and _is_path(file) and opener is None:
             name = prepare_change(file)
             with effects.effect("file", f"open {name} ({mode})", takes_time=True):
@@ -213,11 +215,26 @@ def _accepting(real: Callable[..., Any]) -> Callable[..., Any]:
 
 def _creating(create: Callable[[], Any], path: Any, *, truncates: bool = False) -> Any:
     """Call a function that opens or makes `path`, and record the change if the file is new or truncated."""
-    is_changed = truncates or not os.path.exists(path)
+    is_new = not os.path.exists(path)
     result = create()
-    if is_changed:
+    if is_new or truncates:
         _record_change(path)
+    if is_new:
+        _record_folder_change(path)
     return result
+
+
+def _record_folder_change(entry: Any) -> None:
+    """Record that a folder has gained or lost an entry. Folders outside the simulation's own keep the real time."""
+    if name_in_run_folder(path := os.path.abspath(os.fsdecode(entry))) is not None:
+        _record_change(os.path.dirname(path))
+
+
+def _note_change_by_test(file: Any) -> None:
+    if RealIO.active is not None and thread.test_clocks and current_environment() is None and _is_path(file):
+        path = os.path.abspath(os.fsdecode(file))
+        for changed in (path, os.path.dirname(path)) if name_in_run_folder(path) is not None else ():
+            RealIO.active.versions.note_change_by_test(changed, thread.test_clocks[-1].wall())
 
 
 def _record_change(file: Any) -> None:
@@ -250,6 +267,8 @@ def _write_weakly(name: str, file: weakref.ref[Any], data: Any) -> Any:
 def _os_open(real: Callable[..., int]) -> Callable[..., int]:
     def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         if current_environment() is None or not flags & _WRITE_FLAGS:
+            if flags & _WRITE_FLAGS and dir_fd is None:
+                _note_change_by_test(path)
             return real(path, flags, mode, dir_fd=dir_fd)
         # An anonymous temporary file is opened by the name of its directory, which does not change.
         is_named = dir_fd is None and not os.path.isdir(path)
@@ -297,9 +316,16 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
             result = real(*args, **kwargs)
             if operation_name in ("mkdir", "truncate"):
                 _record_change(paths[0] if paths else arguments[0])
+            for path in paths if operation_name != "truncate" else ():
+                _record_folder_change(path)
             return result
 
-    return in_user_code(operation, real)
+    def in_test(*args: Any, **kwargs: Any) -> Any:
+        for path in args:
+            _note_change_by_test(path)
+        return real(*args, **kwargs)
+
+    return in_user_code(operation, in_test)
 
 
 def path_in_folder(folder: Any, path: Any) -> str:

@@ -112,6 +112,8 @@ class RealIO:
         was_in_server, self._is_in_server = self._is_in_server, False
         if not (is_in_server or was_in_server):
             return
+        if not was_in_server:
+            self.versions.set_simulated_times()
         if was_in_server and self._events_left > 0:
             self._update_profiler()  # or it would follow the checks too
         if self._poller is not None:
