@@ -40,6 +40,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         end_with_parent()
         if argv is None and sys.argv[1:] and sys.argv[1] in SUBCOMMANDS:
+            if sys.argv[1] == "check":
+                _restart_with_fixed_hashes()
             with importing_without_gc():
                 import_module(f"palm.cli.{sys.argv[1]}")
         code = _main(list(sys.argv[1:] if argv is None else argv))
@@ -54,6 +56,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         _discard_output()
         print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
+
+
+def _restart_with_fixed_hashes() -> None:
+    """Make sets iterate in the same order in every run, so that a replay repeats its finding."""
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        from palm.net.children.fork_server import environment_with_palm
+        from palm.process.palm_command import command
+
+        os.execve(sys.executable, command(*sys.argv[1:]), environment_with_palm() | {"PYTHONHASHSEED": "0"})
 
 
 def _open_streams() -> None:

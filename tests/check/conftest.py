@@ -19,7 +19,9 @@ def check(tmp_path):
 
     def run(*arguments, **variables):
         command = [sys.executable, "-P", "-c", _MAIN, "check", *arguments]
-        done = forked.run(command, cwd=tmp_path, env=environment() | variables, capture_output=True, text=True)
+        # With any other seed, the command starts a new interpreter.
+        variables = environment() | {"PYTHONHASHSEED": "0"} | variables
+        done = forked.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
         done.report = json.loads(done.stdout) if "--json" in arguments and done.stdout else None
         return done
 

@@ -1,5 +1,7 @@
 """Pairs of buggy and correct servers, one for each rule of `palm check`. The services' address is in SERVICE_PORT."""
 
+import gzip
+import io
 import json
 import os
 import random
@@ -9,6 +11,7 @@ import sqlite3
 import threading
 import time
 import uuid
+import zipfile
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -230,6 +233,60 @@ class Declines(palm.RegisteredServer):
         if not code.startswith("GIFT-"):
             return "unknown code"
         return str(self.store.increment(code))
+
+
+class Archives(palm.RegisteredServer):
+    """Correct, although it stores the time in binary forms and to the minute."""
+
+    @palm.rpc
+    def pack(self) -> None:
+        with zipfile.ZipFile(data := io.BytesIO(), "w") as archive:
+            archive.writestr("report.txt", "total")
+        self.store.put("zip", data.getvalue())
+        self.store.put("gzip", gzip.compress(b"total"))
+        self.store.put("minute", time.strftime("%H.%M").encode())
+
+
+class LostMailInSetOrder(palm.RegisteredServer):
+    """The number of the step that loses the mail depends on the order of a set."""
+
+    @palm.rpc
+    def notify(self) -> None:
+        for name in set("abcdefgh"):
+            if self.store.put_if_absent(name, b"") and name == "a":
+                send_mail(name)
+
+
+class Exits(palm.RegisteredServer):
+    @palm.rpc
+    def stop(self) -> None:
+        os._exit(1)
+
+
+class ExitsWhenBusy(palm.RegisteredServer):
+    @palm.rpc
+    def build(self) -> None:
+        if not self.store.put_if_absent("lock", b"", ttl=1):
+            os._exit(1)
+        self.store.delete("lock")
+
+
+class ExitsWhenRedelivered(palm.RegisteredServer):
+    @palm.rpc
+    def build(self) -> None:
+        if not self.store.put_if_absent("built", b""):
+            os._exit(1)
+
+
+class ExitsWithoutRedis(Redis):
+    """Correct: the instance is restarted, and the message is redelivered."""
+
+    @palm.rpc
+    def save(self) -> None:
+        try:
+            self.redis.set("saved", "yes")
+        except import_module("redis").RedisError:
+            os._exit(1)
 
 
 class PartlyBroken(palm.RegisteredServer):

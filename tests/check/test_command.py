@@ -1,5 +1,6 @@
 """The manual's examples print what the manual says, and the options around a finding work."""
 
+import json
 import os
 import pty
 import re
@@ -40,6 +41,19 @@ def test_replay_repeats_the_finding_and_writes_its_report(check, tmp_path):
     assert done.returncode == 1 and done.stdout.startswith(output.partition("  `")[0])
     [page] = (tmp_path / "pages").iterdir()
     assert "self.store.put" in page.read_text()
+
+
+@pytest.mark.long
+def test_replay_repeats_the_finding_whatever_the_hash_seed(check_server, service_port, tmp_path):
+    def first_error(hash_seed, *arguments):
+        variables = os.environ | {"PYTHONHASHSEED": hash_seed, "SERVICE_PORT": service_port}
+        command = [sys.executable, "-m", "palm", *arguments, "--json"]
+        done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, check=False)
+        return json.loads(done.stdout)["errors"][0]
+
+    found = first_error("1", "check", "servers.py:LostMailInSetOrder", "--max-runs=60")
+    for hash_seed in ("2", "random"):
+        assert first_error(hash_seed, *shlex.split(found["replay"])[1:]) == found
 
 
 @pytest.mark.long

@@ -41,6 +41,7 @@ def test_bug_is_an_error(check_server, server, kind, runs):
         long("Busy", 100),
         long("Outbox", 60),
         long("Upsert", 60),
+        long("ExitsWithoutRedis", 60),
     ],
 )
 def test_correct_server_has_no_error(check_server, server, runs):
@@ -60,6 +61,28 @@ def test_migration_can_connect_with_a_redirected_driver(check_server):
 def test_function_that_declines_every_call_is_not_checked(check_server):
     done = check_server("Declines")
     assert done.returncode == 2 and "not checked: redeem: no call reached servers.py:" in done.stdout
+
+
+@pytest.mark.parametrize("pause_s", [8, long(3), long(45), long(100)])
+def test_time_in_any_encoding_is_not_a_race(check_server, pause_s):
+    plan = f"0/delay-before:start:1:{pause_s}000ms"
+    done = check_server("Archives", "--call", "pack", "{}", "--replay", plan, "--max-runs=9", "--json")
+    assert (done.report["errors"], done.report["questions"]) == ([], []) and done.report["runs"] >= 8
+
+
+def test_function_that_always_ends_its_process_is_not_checked(check_server):
+    done = check_server("Exits")
+    assert done.returncode == 2 and "not checked: stop: the process exits at servers.py:" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("server", "calls", "plan"),
+    [("ExitsWhenBusy", 2, "0"), long("ExitsWhenRedelivered", 1, "0/duplicate-after:return:1")],
+)
+def test_exit_that_no_serial_order_has_is_a_new_exception(check_server, server, calls, plan):
+    done = check_server(server, *["--call", "build", "{}"] * calls, "--replay", plan, "--json")
+    [error] = done.report["errors"]
+    assert error["kind"] == "new exception" and "(`os._exit(1)`)" in error["detail"]
 
 
 def test_repeated_effect_is_a_question_until_it_is_accepted(check_server, tmp_path):

@@ -12,14 +12,16 @@ from palm.sim.timeline.model import RETURN
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
-from palm.testing.checker.trials import Answer, Script, Trial, Trials, is_task
+from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
 from palm.testing.explorer.injector import Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
 
 RACE, LOST, EXCEPTION, HANG, REPEATED = "race", "lost effect", "new exception", "hang", "repeated effect"
 
-CONFIRMING_SEEDS = (2, 3, 4)
-"""The further seeds with which the serial orders run before an error is reported, to reveal rarer random values."""
+CONFIRMING_STARTS_S = {2: 353, 3: 787, 4: 1_499}
+"""The further seeds with which the serial orders run before an error is reported, to reveal rarer random values, and
+the times at which those runs begin. A fault can delay a call by minutes, so this reveals its time in any encoding.
+"""
 _MESSAGE_KINDS = ("mail", "http", "redis")
 _SERIAL = Script(is_serial=True)
 _UNDECIDED = ("FateUnknown", "DeadLettered")
@@ -115,8 +117,8 @@ class Oracle:
             self._is_confirmed = True
             patient = replace(_SERIAL, is_patient=True)
             self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
-            for seed in CONFIRMING_SEEDS:
-                self._learn_masks(seed, _SERIAL)
+            for seed, start_s in CONFIRMING_STARTS_S.items():
+                self._learn_masks(seed, replace(_SERIAL, start_s=start_s))
 
     def _is_serializable(self, trial: Trial) -> bool:
         facts = self._masks.apply(trial.facts).facts
@@ -134,6 +136,8 @@ class Oracle:
         outcome = self._masks.apply(trial.facts)
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
+        if trial.exit and not has_fault:  # after a fault, a server may exit in order to be restarted
+            return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
         if (not gap.size and nearest.links == outcome.links) or self._has_reported_fault(trial, gap):
             return None
         if not gap.size:
@@ -147,7 +151,7 @@ class Oracle:
                 return Verdict(EXCEPTION, trial, gap, f"{answer.error}: {answer.value}")
         if _has_failed_task(gap):
             raised = [one.result for one in trial.executions if one.outcome == "raised"]
-            return Verdict(EXCEPTION, trial, gap, "".join(raised[-1:]))
+            return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}" if trial.exit else "".join(raised[-1:]))
         # A paused call can race with its own redelivery.
         can_race = len(self._workload.calls) > 1 or any(point.fault == "pause" for point in trial.run.plan.points)
         is_lost = has_fault and _state(gap.missing) and not (can_race and _state(gap.extra))

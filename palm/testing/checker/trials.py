@@ -9,12 +9,14 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 from palm import errors
 from palm.client.aclient import AsyncClient
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
+from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import START, Execution, Step
 from palm.sim.user_code.effects import Delay, Effect, Phase
 from palm.sim.user_code.system.import_time import EPOCH_NS
@@ -38,7 +40,10 @@ LONGEST_WAIT_S = 600
 """The limit for calls and tasks, and the time that leases get to expire before a patient caller retries."""
 FREE_RUNS = 2
 """The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
+EXIT = "process exit"
+"""The error of a call that has failed because the server ended its own process."""
 _POLL_S = 0.05
+_RESTART_AFTER_S = 1
 
 
 class OutOfBudget(Exception):
@@ -68,6 +73,7 @@ class Script:
     Attributes:
         is_serial: Whether the calls run one at a time, in their order.
         is_slow: Whether functions take longer and calls are further apart, which changes times and durations.
+        start_s: The time at which the run begins, which changes times that are stored with a coarse resolution.
         defers_tasks: Whether tasks start only after the last call, in their order.
         is_patient: Whether to wait long for background work, and before a retry.
         must_retry: Selects the answers after which the caller tries once more.
@@ -75,6 +81,7 @@ class Script:
 
     is_serial: bool = False
     is_slow: bool = False
+    start_s: int = 0
     defers_tasks: bool = False
     is_patient: bool = False
     must_retry: Callable[[Answer], bool] = lambda answer: False
@@ -88,6 +95,7 @@ class Trial:
         before: The answers to the calls in `before`.
         first_answers: The answers to the concurrent calls, before any retry.
         executions: The functions that ran after `before`, including tasks.
+        exit: The line at which the server first ended its own process, if it did.
         problem: Why the run shows nothing about the server, such as a call that the simulator refused.
     """
 
@@ -97,6 +105,7 @@ class Trial:
     answers: list[Answer] = field(default_factory=list)
     state: list[Fact] = field(default_factory=list)
     executions: list[Execution] = field(default_factory=list)
+    exit: str = ""
     problem: str = ""
 
     @property
@@ -154,6 +163,8 @@ class Trials:
             raise errors.HarnessError(f"stopped, because the server reached outside the simulation: {unseen[0]}")
         if run.error is not None and not isinstance(run.error, Hang):
             trial.problem = trial.problem or describe_error(run.error)
+        if trial.exit and script.is_serial and not plan.points:
+            trial.problem = trial.problem or f"the process exits at {trial.exit}"
         self.runs += 1
         if self.runs <= FREE_RUNS:
             self._began_s = cpu_time_s()
@@ -194,6 +205,9 @@ class _Caller:
 
     def _start(self) -> None:
         sim, subject = self._sim, self._subject
+        sim.timeline.on_exit = self._on_exit
+        if self._script.start_s:
+            sim.run(self._script.start_s)
         if subject.setup is not None and inspect.iscoroutine(pending := subject.setup(sim)):
             sim.complete(pending)
         service_s = 0.06 if self._script.is_slow else None
@@ -203,6 +217,14 @@ class _Caller:
         for instance in sim.cluster.failed_starts():
             raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}")
         self._client = sim.async_client(timeout=LONGEST_WAIT_S)
+
+    def _on_exit(self, step: Step) -> None:
+        self._trial.exit = self._trial.exit or cite(step)
+        self._sim.at(self._sim.now + _RESTART_AFTER_S, partial(self._supervise, step.instance))
+
+    def _supervise(self, name: str) -> None:
+        if not self._sim.instance(name).is_up:  # a child process is replaced by its parent
+            self._sim.restart(name)
 
     def _retried(self, answer: Answer) -> Answer:
         if not self._script.must_retry(answer):
@@ -237,6 +259,8 @@ class _Caller:
             is_deliberate = "raise " in code or "Lock" in error.kind or "Timeout" in error.kind
             return Answer(call, f"{error.text} ({error.place})", error.kind, is_deliberate)
         except (errors.MessageFailed, errors.Overloaded) as error:
+            if self._trial.exit and isinstance(error, errors.DeadLettered):
+                return Answer(call, self._trial.exit, EXIT)
             return Answer(call, str(error), type(error).__name__, is_deliberate=True)
 
     def _defer_task(self, step: Step, phase: Phase, effect: Effect) -> Delay | None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from palm.sim.user_code.origin import Origin
 
 
 @dataclass(slots=True)
@@ -14,6 +17,7 @@ class ProcessState:
     Attributes:
         is_server: Whether the process runs a server, and not the test, a client or a service.
         exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
+        exit_origin: Where user code ended the process, as with `os._exit`, if it did.
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
@@ -23,6 +27,7 @@ class ProcessState:
 
     is_server: bool = False
     exits_cleanly: bool = False
+    exit_origin: Origin | None = None
     threads: int = 0
     main_thread: threading.Thread | None = None
     pools: dict[Any, Any] = field(default_factory=dict)
