@@ -45,7 +45,7 @@ BUGS = (
         "runtime.registry.registration:Registration._write",
         replace_handler("RegistryError", "raise"),
         "a record whose write got no response is assumed to be unchanged",
-        {"registry/role-in-doubt": "exactly-once"},
+        {"registry/role-in-doubt": "latency"},
     ),
     Planted(
         "unsure-taken-for-done",

@@ -1,6 +1,6 @@
 # What this proves: instances cope when replies to registry writes are lost and only some of the writes were applied.
 # They check the outcome instead of assuming one, so each instance ends up with one record and exactly one leads. An
-# instance that assumed its registration had succeeded would never be discovered.
+# instance that assumed its registration had succeeded would be missing until it verifies its record, after 10 s.
 palm: scenario/1
 name: registry-half-applied
 about: Replies to registrations and elections are lost, and only some of the writes are applied.
@@ -24,6 +24,7 @@ expect:
   always:
     - {check: one-holder, server: primes}
   eventually:
+    - {check: registered, servers: [primes], within: 9s, after: doubt}
     - {check: registered, servers: [primes], within: 12s, after: back}
     - {check: converged, within: 12s, after: back}
   finally:

@@ -1,11 +1,11 @@
 # What this proves: an instance's record ends up with the right role when its writes are reordered. A leader is frozen
 # until its lease may have expired, and resumes the same term when the registry returns, so it writes its role twice. If
 # the reply to the first write is lost, that write may be applied after the second. The instance then writes the record
-# again. Otherwise clients would never find the leader.
+# again. Otherwise clients would not find the leader until the instance next verifies its record.
 palm: scenario/1
 name: registry-role-in-doubt
 about: A leader that steps down and resumes publishes the right role, although the replies to its writes are lost.
-runs: {worlds: [sim], seeds: {pinned: [11, 18], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [3, 11], sweep: 200}}
 clock: {limit: 90s, settle: 60s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
@@ -27,6 +27,7 @@ expect:
   finally:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
+    - {check: latency, job: main, p99: 24s}
     - {check: no-orphans}
   sometimes:
     - {seen: deposed, server: primes}
