@@ -196,7 +196,7 @@ def test_options_hold_under_crashes_of_workers_and_of_the_journal(seed: int) -> 
             sim.at(random.uniform(0, 20), partial(sim.journal_down, random.choice([0.002, 0.05, 1])))
         for task in *keyed, join:
             task.result(timeout=200)
-        sim.run(max(0, 22 - sim.now))
+        sim.run(max(0, 35 - sim.now))  # a takeover may have to wait for the last outage, and then takes up to 9 s
         assert isinstance(late.info().error, palm.DeadlineExpired) and {"late", "paused"}.isdisjoint(started())
         for prefix in "0 ", "1 ", "tick@":
             spans = [span for span in SPANS if span.id.startswith(prefix)]
