@@ -32,12 +32,13 @@ _DATA = "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev
 _PYTEST = psutil.Process(int(os.environ.setdefault("PALM_TEST_MAIN_PID", str(os.getpid()))))
 """pytest's main process, which imports this module before it starts the workers."""
 
-# Runs a server until pytest's main process has exited, however it exits, and then removes the server's folder.
+# Runs a server until pytest's main process has exited, however it exits, and then removes the server's folder. By then
+# the tests' own PATH is gone, so `rm` is taken from the system's.
 _UNTIL_PYTEST_EXITS = """
 pytest=$1 signal=$2 folder=$3; shift 3
 "$@" & server=$!
 tail --pid=$pytest --follow /dev/null
-kill -$signal $server; wait; rm -rf "$folder"
+kill -$signal $server; wait; command -p rm -rf "$folder"
 """
 
 
@@ -79,9 +80,9 @@ def pgbouncer_url(postgres_url: str) -> Iterator[str]:
 @pytest.fixture
 def replicated_postgres(postgres_server: str) -> Iterator[tuple[int, int]]:
     """The ports of a new PostgreSQL server and of its streaming standby, which `SELECT pg_promote()` promotes."""
-    ports = free_ports(2)
-    primary, standby = (Path(tempfile.mkdtemp(prefix="palm-postgres-", dir=_DATA)) for _ in ports)
-    _run([*_as_postgres(primary), "cp", "-Rp", str(_shared_folder("postgres") / "initial"), "data"], primary)
+    ports, shared = free_ports(2), _shared_folder("postgres")
+    primary, standby = (Path(tempfile.mkdtemp(dir=shared)) for _ in ports)
+    _run([*_as_postgres(primary), "cp", "-Rp", str(shared / "initial"), "data"], primary)
     with _running(_postgres_command(primary, ports[0]), primary, "ready to accept"):
         source = ["--dbname", f"postgresql://palm@127.0.0.1:{ports[0]}", "--checkpoint=fast", "--no-sync"]
         _run([*_postgres_program("pg_basebackup", standby), *source, "--write-recovery-conf", "-D", "data"], standby)
@@ -145,6 +146,7 @@ def kafka_servers() -> Iterator[str]:
 
 
 def _start_postgres(folder: Path) -> int:
+    _spawn(["true"], folder, "0")  # removes the folder if the run ends before there is a server
     options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
     _run([*_postgres_program("initdb", folder), *options, "initial"], folder)
     _run([*_as_postgres(folder), "cp", "-Rp", "initial", "data"], folder)  # a copy is much cheaper than another initdb
