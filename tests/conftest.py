@@ -9,6 +9,7 @@ change under test.
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import inspect
 import os
@@ -144,6 +145,16 @@ def pytest_collection() -> Generator[None, object, object]:
         freeze_heap()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a file. In a new checkout, all would compile it and its libraries at once."""
+    if not (isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(optionalhook=True)

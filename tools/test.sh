@@ -21,7 +21,7 @@ locked=(--requirement requirements.lock --editable '.[dev]')
 # replace these defaults.
 if [ $# -eq 0 ]; then
   set -- --numprocesses=6 -m "not long" -p no:anyio -p no:django
-  # Collecting the tests occupies only one core, so fill mypy's cache on the other.
+  # mypy is the longest single step in a new checkout, so fill its cache from the start.
   .venv/bin/python -c 'from tests.support.type_check import run_mypy; run_mypy()' &
 fi
 exec .venv/bin/python -m pytest "$@"

@@ -1,7 +1,7 @@
 """How pytest-xdist distributes the tests: file by file, so that fixtures start once, and the slowest files first.
 
-Tests on real processes spend much of their time waiting, so they start first. The run ends with many short simulator
-tests, which keep all cores busy to the end.
+Tests on real processes spend much of their time waiting, so they start first. Meanwhile, one worker runs simulator
+tests in the time that they leave idle. The run ends with many short tests, which keep all cores busy to the end.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ SLOWEST = (
     "tests/test_examples.py",
     "tests/test_tutorial.py",
     "tests/test_getting_started.py",
+    "tests/tasks/test_real",
+    "tests/test_docs.py",
+    "tests/typing/",
     *(f"tests/{name}/" for name in ("django", "process", "connectors", "net", "browser", "conformance", "hosts")),
     *(f"tests/{name}/" for name in ("languages", "real", "released", "bench", "gateway", "cli", "client")),
     "tests/system/test_generated_clusters.py",
@@ -49,6 +52,13 @@ class Scheduling(LoadScopeScheduling):
     def _split_scope(self, nodeid: str) -> str:
         return _group_of(nodeid)
 
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        elsewhere = (groups for other, groups in self.assigned_work.items() if other is not node)
+        unfinished = (group for groups in elsewhere for group, tests in groups.items() if not all(tests.values()))
+        if not any(map(_is_cpu_bound, unfinished)) and (group := next(filter(_is_cpu_bound, self.workqueue), None)):
+            self.workqueue.move_to_end(group, last=False)
+        super()._assign_work_unit(node)
+
     def remove_node(self, node: WorkerController) -> str | None:
         """Return the test that ended its worker, if any. The base class would also run that test again."""
         groups = self.assigned_work[node].values()
@@ -61,7 +71,11 @@ class Scheduling(LoadScopeScheduling):
 
 def start_order(nodeid: str) -> tuple[bool, int]:
     group = _group_of(nodeid)
-    return group.startswith(CPU_BOUND), _rank(group)
+    return _is_cpu_bound(group), _rank(group)
+
+
+def _is_cpu_bound(group: str) -> bool:
+    return group.startswith(CPU_BOUND)
 
 
 def _group_of(nodeid: str) -> str:
