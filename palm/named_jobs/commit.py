@@ -10,7 +10,8 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate, chain, repeat
+from itertools import accumulate, chain, compress, repeat
+from operator import itemgetter
 from typing import Any, Sequence
 
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
@@ -92,14 +93,13 @@ class Commit:
             shared.progress_count = shared.progress_bytes = 0
             shared.changed.notify_all()
         self._chunks = [] if self._unsaved is None else _chunks_of(self._unsaved, claim.sent, claim.job.prefix)
-        self._endings: dict[int, Ending] = {}
-        for progress in self._progress:
-            self._endings.update(zip(progress.sequences, progress.endings, strict=True))
+        self._sequences, self._endings = _in_order(self._progress)
         self._emitted = [pair for progress in self._progress for pair in progress.emitted]
-        self._has_single_results = set(map(type, self._endings.values())) <= {bytes} and not self._emitted
+        self._has_single_results = set(map(type, self._endings)) <= {bytes} and not self._emitted
         """Whether every finished message has exactly one result, and there are no other results."""
         self._form = next((progress.form for progress in self._progress if _has_results(progress)), claim.form)
-        self._retried = sorted(shared.retrying.keys() & self._endings.keys()) if shared.retrying else []
+        self._retried = self._take_retried()
+        """The endings of retried messages by sequence number, in ascending order. They are not in `_endings`."""
         self._by_chunk = self._group_by_chunk()
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
@@ -107,7 +107,7 @@ class Commit:
         self._replayed_at = claim.replayed_at
         self._can_replay = not (shared.pending_opens or shared.is_draining)
         if (claim.journal_sinks or claim.external_sinks) and shared.types.has_untyped_results():
-            endings: list[Any] = [*self._endings.values(), *(ending for _, ending in self._emitted)]
+            endings: list[Any] = self._all_endings()
             shared.types.add_results(
                 endings if self._has_single_results else [one for ending in endings for one in results_of(ending)]
             )
@@ -145,20 +145,19 @@ class Commit:
     def publish(self) -> None:
         shared, claim, unsaved = self._shared, self._claim, self._unsaved
         with shared.changed:
-            for start, sequences in self._by_chunk.items():
+            for start, part in self._by_chunk.items():
                 chunk = shared.open_chunks[start]
-                chunk.remaining -= len(sequences)
+                chunk.remaining -= part.stop - part.start
                 if not chunk.remaining:
                     del shared.open_chunks[start]
             for sequence in self._retried:
                 del shared.retrying[sequence]
             if unsaved is not None:
-                shared.add_backlog(unsaved.payloads, -1)
+                shared.add_backlog([unsaved.payloads[sequence - claim.sent] for sequence in unsaved.unreadable], -1)
                 for new_chunk in self._chunks:
                     if readable := self._readable(new_chunk):
                         shared.open_chunks[new_chunk.start] = OpenChunk(claim.position, new_chunk.ids, len(readable))
-                        shared.ready.append(inputs := new_chunk.inputs(readable))
-                        shared.add_backlog(inputs.payloads)
+                        shared.ready.append(new_chunk.inputs(readable))
                 claim.sent += len(unsaved.payloads)
                 claim.position = unsaved.position
                 claim.is_read = shared.has_all_inputs = unsaved.is_last
@@ -220,11 +219,23 @@ class Commit:
 
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
-    def _group_by_chunk(self) -> dict[int, list[int]]:
-        """Group the sequence numbers of newly finished messages by the stored chunk of inputs that contains them. Each
-        group is keyed by its chunk's first sequence number. Retried messages are left out.
+    def _take_retried(self) -> dict[int, Ending]:
+        retrying = self._shared.retrying
+        if not retrying:
+            return {}
+        endings = dict(zip(self._sequences, self._endings, strict=True))
+        retried = {sequence: endings.pop(sequence) for sequence in self._sequences if sequence in retrying}
+        self._sequences, self._endings = list(endings), list(endings.values())
+        return retried
+
+    def _all_endings(self) -> list[Any]:
+        return [*self._retried.values(), *self._endings, *map(itemgetter(1), self._emitted)]
+
+    def _group_by_chunk(self) -> dict[int, slice]:
+        """Return the part of `_sequences` that belongs to each stored chunk of inputs, by the chunk's first sequence
+        number.
         """
-        sequences = sorted(self._endings.keys() - self._retried if self._retried else self._endings)
+        sequences = self._sequences
         chunks = self._shared.open_chunks
         starts = list(chunks) if sequences else []
         groups, index = {}, 0
@@ -232,28 +243,34 @@ class Commit:
             start = starts[bisect_right(starts, sequences[index]) - 1]
             stop = bisect_left(sequences, start + len(chunks[start].ids), index)
             assert 0 < stop - index <= chunks[start].remaining, f"message {sequences[index]} has ended twice"
-            groups[start], index = sequences[index:stop], stop
+            groups[start], index = slice(index, stop), stop
         return groups
 
     def _write_outcomes(self, tx: Transaction, rejected: dict[int, PalmError], counts: Counter[str]) -> None:
-        shared, endings = self._shared, self._endings
-        failed = () if self._has_single_results else endings.items()
+        shared, retried = self._shared, self._retried
+        failed = (
+            () if self._has_single_results else [*zip(self._sequences, self._endings, strict=True), *retried.items()]
+        )
         errors = {sequence: ending for sequence, ending in failed if isinstance(ending, PalmError)} | rejected
-        groups = dict(self._by_chunk)
-        for start, sequences in self._by_chunk.items():
+        groups = {start: (self._sequences[part], self._endings[part]) for start, part in self._by_chunk.items()}
+        for start, (sequences, _) in groups.items():
             if len(sequences) == shared.open_chunks[start].remaining:
                 tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
-        for sequence in self._retried:
-            start = shared.retrying[sequence].start
-            groups[start] = [*groups.get(start, ()), sequence]
-        if self._retried:
-            rows = [(self._id, sequence) for sequence in self._retried]
+        for sequence, ending in retried.items():
+            sequences, endings = groups.setdefault(shared.retrying[sequence].start, ([], []))
+            sequences.append(sequence)
+            endings.append(ending)
+        if retried:
+            rows = [(self._id, sequence) for sequence in retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
-        for start, sequences in groups.items():
-            if succeeded := [sequence for sequence in sequences if sequence not in errors] if errors else sequences:
-                data = pack((succeeded, list(map(endings.__getitem__, succeeded))))
+        for start, (sequences, endings) in groups.items():
+            if errors:
+                has_succeeded = [sequence not in errors for sequence in sequences]
+                sequences, endings = list(compress(sequences, has_succeeded)), list(compress(endings, has_succeeded))
+            if sequences:
+                data = pack((sequences, endings))
                 tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
-        counts["delivered"] = len(endings) - len(errors)
+        counts["delivered"] = len(self._endings) + len(retried) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
         if self._emitted:
             emitted = [
@@ -363,14 +380,13 @@ class Commit:
                 self._outbox_bytes[index] = len(data)
 
     def _results(self) -> list[MessageResults]:
-        shared, sequences = self._shared, list(self._retried)
-        ids = [shared.retrying[sequence].id for sequence in sequences]
-        for start, group in self._by_chunk.items():
-            sequences += group
-            ids += select_ids(shared.open_chunks[start].ids, start, group)
-        ids += [id for id, _ in self._emitted]
-        results: list[Any] = [*map(self._endings.__getitem__, sequences), *(ending for _, ending in self._emitted)]
-        messages = list(map(MessageResults, chain(sequences, repeat(None)), ids, results))
+        shared = self._shared
+        ids = [shared.retrying[sequence].id for sequence in self._retried]
+        for start, part in self._by_chunk.items():
+            ids += select_ids(shared.open_chunks[start].ids, start, self._sequences[part])
+        ids += map(itemgetter(0), self._emitted)
+        sequences = chain(self._retried, self._sequences, repeat(None))
+        messages = list(map(MessageResults, sequences, ids, self._all_endings()))
         return messages if self._has_single_results else [one for one in messages if results_of(one.results)]
 
 
@@ -388,6 +404,18 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
     if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ?", [job.id]):
         return JobTakenOver(f"another process has taken over the job {job.name!r}, and continues from its last commit")
     return JobTakenOver(f"the job {job.name!r} was deleted while it was running")
+
+
+def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
+    """Return the sequence numbers of all finished messages in ascending order, and their endings."""
+    sequences, endings = list[int](), list[Ending]()
+    for progress in reports:
+        sequences += progress.sequences
+        endings += progress.endings
+    assert len(sequences) == len(endings), "each message has an ending"
+    if (ascending := sorted(sequences)) != sequences:
+        endings = list(map(dict(zip(sequences, endings, strict=True)).__getitem__, ascending))
+    return ascending, endings
 
 
 def _has_results(progress: Progress) -> bool:

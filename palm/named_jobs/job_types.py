@@ -184,14 +184,15 @@ class JobTypes:
 
     def find_nanoseconds(self, payloads: list[bytes]) -> dict[int, str]:
         """Return the reason for each payload, by index, that has a time which the first function would shorten."""
-        if not _LONG_FRACTION.search(b" ".join(payloads)):
+        needs_request = 0 not in self._columns  # `payload` would have to ask the server
+        if needs_request and not _LONG_FRACTION.search(b" ".join(payloads)):
             return {}
         columns = {
             name: (None, field.type)
             for name, field in (self.payload() or {}).items()
             if not TIME_KINDS.isdisjoint(map(kind_of, scalars_in(field.type)))
         }
-        return _recode_rows(list(payloads), columns)
+        return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
         stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)

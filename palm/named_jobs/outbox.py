@@ -114,7 +114,7 @@ class OutboxWriter:
         shared = self._shared
         rows = shared.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
-            messages = [message for _, data in rows for message in _unpack_messages(data)]
+            messages = list(chain.from_iterable(_unpack_messages(data) for _, data in rows))
             rejected = write_isolating_rejections(
                 self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0]), shared
             )

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import count, pairwise
+from itertools import chain, count, pairwise
 from typing import Any, Callable, Iterator, Mapping, Sequence
 
 from palm.client_core.core import ClientCore
@@ -25,6 +25,7 @@ from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import records_of
+from palm.named_jobs.unfinished import UnfinishedMessages
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
@@ -97,14 +98,10 @@ class Segment:
         message's index, but they cannot do so after a gap in the sequence numbers.
         """
         self._shared = shared
-        self._queued = 0
-        self._sequences: dict[int, int] = {}
-        """Maps the index of each unfinished message in this segment to its sequence number in the named job. The keys
-        are in ascending order.
-        """
+        self._unfinished = UnfinishedMessages()
         self._metadata: dict[int, bytes] = {}
         self._runner = runner = options.create_runner(
-            shared.core, self._payloads(first, next_inputs), route, self._pop_metadata
+            shared.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
         )
         numbering = _numbering(first, 0)
         record = b"" if numbering is None else encode_record(first.records.get(first.sequences[0], NO_RECORD), 0)
@@ -119,7 +116,7 @@ class Segment:
     def window_span(self) -> int:
         """The number of messages from the oldest unfinished message to the most recently queued message, inclusive."""
         with self._shared.changed:
-            return self._queued - next(iter(self._sequences), self._queued)
+            return self._unfinished.span
 
     def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
         """Run this segment's in-memory job until it ends, and report finished messages to the callback `on_endings`.
@@ -164,25 +161,25 @@ class Segment:
             self.emitted += endings_of(chunk, self._runner.route)
         else:
             with self._shared.changed:
-                sequences = list(map(self._sequences.pop, indexes))
+                sequences = self._unfinished.finish(indexes)
             on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
         self._runner.report_chunk(chunk)
 
-    def _payloads(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[bytes]:
+    def _batches(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[Sequence[bytes]]:
         engine, route = self._runner.engine, self._runner.route
         assert engine is not None, "only open jobs are read"
         payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
         while inputs is not None:
-            self._add_metadata(inputs)
             with self._shared.changed:
-                self._sequences.update(zip(count(self._queued), inputs.sequences))
-                self._queued += len(inputs.sequences)
-            yield from inputs.payloads_as(payload_form)
+                first = self._unfinished.next_index
+                self._unfinished.add(inputs.sequences)
+            self._add_metadata(inputs, first)
+            yield inputs.payloads_as(payload_form)
             inputs = next_inputs()
 
-    def _add_metadata(self, inputs: Inputs) -> None:
+    def _add_metadata(self, inputs: Inputs, first: int) -> None:
         """Give metadata to each of the next messages whose id or record does not follow from the job's metadata."""
-        numbering, first = _numbering(inputs, self._queued), self._queued
+        numbering = _numbering(inputs, first)
         if numbering is None:
             records = records_of(inputs.records, inputs.sequences)
             for index, id, sequence, record in zip(count(first), inputs.ids, inputs.sequences, records):
