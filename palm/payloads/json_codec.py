@@ -56,7 +56,13 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     can_compare = not has_bytes and (is_row or not with_defaults)
     if role == "key":  # its sets must be sorted
         can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, nested_hints(hint, into_records=True))])
-    encode_flat = _flat_encoder(hint)
+    scalar_class = hint if hint in (bool, int) else None
+
+    def decode_plainly(payload: bytes) -> Any:
+        try:
+            return read(payload)
+        except _DECODE_ERRORS as error:
+            raise BadPayload(_describe_error(error)) from None
 
     def decode(payload: bytes) -> Any:
         try:
@@ -73,12 +79,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         return value
 
     def encode(value: Any) -> bytes:
-        if encode_flat and type(value) is hint:
-            try:
-                if flat := encode_flat(value):
-                    return flat
-            except (AttributeError, ValueError):  # the code below finds the cause
-                pass
+        if type(value) is scalar_class:
+            return _write_plain(value)
         if can_compare:
             try:
                 raw = _write_plain(value)
@@ -100,27 +102,43 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
             raise TypeError(_describe_error(error)) from None
         return raw
 
-    return ValueCodec(name, decode, encode)
+    needs_fixes = has_times or has_bytes or with_defaults
+    return ValueCodec(name, decode if needs_fixes else decode_plainly, _flat_encoder(hint, encode) or encode)
 
 
-def _flat_encoder(hint: Any) -> Callable[[Any], bytes | None] | None:
+_FLAT_ENCODER = """
+def encode(row):
+    if type(row) is hint:
+        try:
+            {assignments}
+            if {checks}:
+                return write(Row({arguments}))
+        except (AttributeError, ValueError):
+            pass
+    return encode_any(row)
+"""
+
+
+def _flat_encoder(hint: Any, encode_any: Callable[[Any], bytes]) -> Callable[[Any], bytes] | None:
     """Return a fast encoder for a dataclass that has only plain scalar fields and no `__post_init__`.
 
-    A value whose fields have exactly the hinted types is valid, so it need not be decoded again. For any other value,
-    the encoder returns None. It is generated, as a dataclass's own methods are, because a loop takes twice as long.
+    A value whose fields have exactly the hinted types is valid, so it need not be decoded again. Any other value goes
+    to `encode_any`. The encoder is generated, as a dataclass's own methods are, because a loop takes twice as long.
     """
     if not (isinstance(hint, type) and is_dataclass(hint)) or hasattr(hint, "__post_init__"):
         return None
     names, hints = _field_names(hint), get_type_hints(hint, include_extras=True)
     if not names or any(hints[name] not in (bool, int, float, str) or name.startswith("_") for name in names):
         return None
-    checks = [f"type(row.{name}) is {hints[name].__name__}" for name in names]
-    checks += [f"isfinite(row.{name})" for name in names if hints[name] is float]
-    arguments = ", ".join(f"row.{name}" for name in names)
-    scope = {"write": _write_plain, "Row": msgspec.defstruct("Row", names, gc=False), "isfinite": math.isfinite}
-    encode: Callable[[Any], bytes | None] = eval(
-        f"lambda row: write(Row({arguments})) if {' and '.join(checks)} else None", scope
-    )
+    variables = {f"field_{index}": name for index, name in enumerate(names)}
+    checks = [f"type({variable}) is {hints[name].__name__}" for variable, name in variables.items()]
+    checks += [f"isfinite({variable})" for variable, name in variables.items() if hints[name] is float]
+    assignments = "; ".join(f"{variable} = row.{name}" for variable, name in variables.items())
+    source = _FLAT_ENCODER.format(assignments=assignments, checks=" and ".join(checks), arguments=", ".join(variables))
+    scope: dict[str, Any] = {"hint": hint, "write": _write_plain, "isfinite": math.isfinite, "encode_any": encode_any}
+    scope["Row"] = msgspec.defstruct("Row", names, gc=False)
+    exec(source, scope)
+    encode: Callable[[Any], bytes] = scope["encode"]
     return encode
 
 
