@@ -17,6 +17,7 @@ from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, S
 
 import msgspec
 
+from palm.connectors.block import Block
 from palm.connectors.csv_cells import AMBIGUOUS_NUMBER, NUMBER_KINDS, OMITTED, CellParser, Spellings, is_text_field
 from palm.connectors.csv_dialect import (
     detect_delimiter,
@@ -45,6 +46,8 @@ _MISREAD = {
     bool: re.compile("-"),
 }
 """For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
+_HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"0123456789\n.", bool: b"01\ntruefals"}
+"""For each type, characters in which `_MISREAD` cannot match. Checking for others is ten times as fast as searching."""
 _THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
@@ -110,15 +113,15 @@ class CsvRows:
         self._choose_parsers(fields)
         self._convert_plainly = self._plain_converter()
 
-    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> Block:
         count = min(count, _BLOCK_ROWS)
         lines = [] if self._pending_lines else self._text.read_lines(count, size_bytes)
-        line_numbers = range(self._text.line_number - len(lines) + 1, self._text.line_number + 1)
+        line_numbers = self._text.last_line_numbers(len(lines))
         with suppress(ValueError):
             if (columns := self._split_unquoted(lines)) and (payloads := self._convert_plainly(columns)):
-                return dict(zip(line_numbers, payloads, strict=True))
+                return Block(line_numbers, payloads)
         if rows := self._split_whole_lines(lines):
-            return self._convert(line_numbers, rows, lines)
+            return Block.of(self._convert(line_numbers, rows, lines))
         self._pending_lines += lines
         numbers, texts, width = [], [], self._width
         for row in self._rows():
@@ -129,7 +132,7 @@ class CsvRows:
             texts.append("".join(self._row_lines))
             if len(rows) == count or not self._pending_lines:
                 break
-        return self._convert(numbers, rows, texts) if rows else {}
+        return Block.of(self._convert(numbers, rows, texts) if rows else {})
 
     @property
     def _line(self) -> int:
@@ -208,7 +211,7 @@ class CsvRows:
             return lambda values: None
         classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
         plain = {
-            index: (GenericAlias(list, classes[kind]), _MISREAD[classes[kind]])
+            index: (GenericAlias(list, classes[kind]), _HARMLESS[classes[kind]], _MISREAD[classes[kind]])
             for index in self._parsers
             if (kind := kind_of(self.types[columns[index]])) in classes
             and self._options.types.get(columns[index]) in (None, classes[kind])
@@ -225,9 +228,11 @@ class CsvRows:
                 return None
             if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(values))):
                 return None
-            for index, (list_class, misread) in plain.items():
+            for index, (list_class, harmless, misread) in plain.items():
                 cells = "\n".join(values[index])
-                if misread.search(cells) or _THREE_DECIMALS.search(cells) and self._has_thousands_dot(index, cells):
+                if cells.encode().translate(None, harmless) and misread.search(cells):
+                    return None
+                if "." in cells and _THREE_DECIMALS.search(cells) and self._has_thousands_dot(index, cells):
                     return None
                 values[index] = msgspec.convert(values[index], list_class, strict=False)
             for index, parse in others:
@@ -286,13 +291,14 @@ class CsvRows:
         text. This takes half as long as the `csv` module.
         """
         delimiter, width = self._delimiter, self._width
-        text = delimiter.join(map(str.rstrip, lines, repeat("\r\n")))
-        if self._is_padded or '"' in text or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
+        text = "".join(lines)
+        if not width or self._is_padded or '"' in text or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
-        if set(map(str.count, lines, repeat(delimiter))) != {width - 1}:
+        text = text.replace("\r\n", "\n") if "\r" in text else text
+        cells = text.replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)  # each line ending becomes a cell
+        if cells.pop() or cells[width :: width + 1] != ["\n"] * len(lines) or "\r" in text:
             return []
-        cells = text.split(delimiter)
-        columns = [cells[index::width] for index in range(width)]
+        columns = [cells[index :: width + 1] for index in range(width)]
         return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
 
     def _split_whole_lines(self, lines: list[str]) -> list[Any]:

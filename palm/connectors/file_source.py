@@ -11,7 +11,7 @@ import io
 import zlib
 from contextlib import ExitStack
 from itertools import islice
-from typing import Any, Callable, Iterator, Mapping
+from typing import Any, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -153,25 +153,24 @@ class FileSource:
     def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
         """Return up to `count` records of the current file, and their size."""
         records: list[bytes | Unreadable] = []
-        size, checksum = 0, self._current.checksum
+        size, checksum, crc32 = 0, self._current.checksum, zlib.crc32
         reader, next_line, self._line_jumps = self._reader, None, {}
         assert reader is not None, "a file is open"
         while len(records) < count and size < free_bytes and not self._current.is_at_end:
-            block = reader.read(count - len(records), free_bytes - size)
-            self._current.is_at_end = not block
-            lines, values = list(block), list(block.values())
+            lines, values = reader.read(count - len(records), free_bytes - size)
+            self._current.is_at_end = not values
             is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
             for index, line in enumerate(lines[:1] if is_consecutive else lines, len(records)):
                 if line != next_line or line is None:
                     self._line_jumps[index] = line
                 next_line = line and (lines[-1] if is_consecutive else line) + 1
             records += values
-            payloads: list[Any] = values
-            if Unreadable in map(type, values):
+            payloads: Sequence[Any] = values
+            if set(map(type, values)) != {bytes}:
                 payloads = [record.raw if isinstance(record, Unreadable) else record for record in values]
             size += sum(map(len, payloads))
             for payload in payloads:
-                checksum = zlib.crc32(payload, checksum + 1)
+                checksum = crc32(payload, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
         return (add_columns(records, self._constants) if self._constants else records), size

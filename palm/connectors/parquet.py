@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Callable, Iterator, Mapping
 
 import msgspec
 
+from palm.connectors.block import Block
 from palm.connectors.csv_writer import Rows
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
@@ -54,14 +55,14 @@ class ParquetRows:
         self.types = self._columns.types
         self._records = self._encode_rows()
 
-    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> Block:
         records = {}
         for record in self._records:
             records[self._next_row] = record
             size_bytes -= len(record if isinstance(record, bytes) else record.raw)
             if len(records) == count or size_bytes <= 0:
                 break
-        return records
+        return Block.of(records)
 
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))

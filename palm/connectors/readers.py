@@ -9,11 +9,12 @@ import re
 from collections import deque
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol
 
 import msgspec
 
+from palm.connectors.block import Block
 from palm.connectors.csv_rows import CsvRows
 from palm.connectors.locations import Location
 from palm.connectors.parquet import ParquetRows
@@ -31,6 +32,7 @@ _FORMATS: dict[str, Format] = {
 }  # fmt: skip
 _JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
 """Matches a line that begins a multi-line JSON value."""
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def format_of(name: str) -> Format | None:
@@ -40,9 +42,9 @@ def format_of(name: str) -> Format | None:
 class Reader(Protocol):
     """The records of one file."""
 
-    def read(self, count: int, size_bytes: int) -> Mapping[Any, bytes | Unreadable]:
-        """Return up to `count` records, and stop early once they have about `size_bytes`. The result is empty only at
-        the end of the file. Its keys are the lines on which the records begin, or None if the file is one record.
+    def read(self, count: int, size_bytes: int) -> Block:
+        """Return up to `count` records, and stop early once they have about `size_bytes`. There are none only at the
+        end of the file.
         """
         ...
 
@@ -126,20 +128,42 @@ class _Lines:
         self._text = text
         self._is_json = is_json
 
-    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
-        text, records = self._text, dict[int, bytes | Unreadable]()
-        check = msgspec.json.Decoder(msgspec.Raw).decode if self._is_json else None
-        while not records and (lines := text.read_lines(count, size_bytes)):
-            for number, line in enumerate(lines, text.line_number - len(lines) + 1):
-                if len(line) > MAX_PAYLOAD_BYTES:
-                    records[number] = text.unreadable(number, line)
-                elif (line := line.lstrip("\ufeff")).strip(BLANK):
-                    try:
-                        records[number] = payload = line.rstrip("\r\n").encode()
-                        if check:
-                            check(payload)
-                    except (ValueError, RecursionError) as error:
-                        records[number] = text.unreadable(number, line, str(error))
+    def read(self, count: int, size_bytes: int) -> Block:
+        while lines := self._text.read_lines(count, size_bytes):
+            numbers = self._text.last_line_numbers(len(lines))
+            if payloads := self._encode_plainly(lines):
+                return Block(numbers, payloads)
+            if records := self._encode_carefully(numbers, lines):
+                return Block.of(records)
+        return Block.of({})
+
+    def _encode_plainly(self, lines: list[str]) -> list[bytes]:
+        """Return the payloads, or nothing unless every line is a valid record."""
+        text = "".join(lines)
+        has_mixed_endings = "\r" in text and not text.count("\r") == text.count("\r\n") == text.count("\n")
+        if has_mixed_endings or "\ufeff" in text or len(text) > MAX_PAYLOAD_BYTES:
+            return []
+        try:
+            payloads = text.encode().splitlines()
+            if self._is_json:
+                deque(map(_check_json, payloads), maxlen=0)  # also fails for a blank line
+        except (ValueError, RecursionError):
+            return []
+        has_text = self._is_json or all(map(str.strip, lines, repeat(BLANK)))
+        return payloads if has_text and len(payloads) == len(lines) else []
+
+    def _encode_carefully(self, numbers: range, lines: list[str]) -> dict[int, bytes | Unreadable]:
+        records = dict[int, bytes | Unreadable]()
+        for number, line in zip(numbers, lines, strict=True):
+            if len(line) > MAX_PAYLOAD_BYTES:
+                records[number] = self._text.unreadable(number, line)
+            elif (line := line.lstrip("\ufeff")).strip(BLANK):
+                try:
+                    records[number] = payload = line.rstrip("\r\n").encode()
+                    if self._is_json:
+                        _check_json(payload)
+                except (ValueError, RecursionError) as error:
+                    records[number] = self._text.unreadable(number, line, str(error))
         return records
 
     def tell(self) -> Any:
@@ -155,9 +179,9 @@ class _WholeFile:
         self._file = file
         self._is_read = False
 
-    def read(self, count: int, size_bytes: int) -> dict[None, bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> Block:
         was_read, self._is_read = self._is_read, True
-        return {} if was_read else {None: self._content()}
+        return Block.of({} if was_read else {None: self._content()})
 
     def _content(self) -> bytes | Unreadable:
         content = bytearray()

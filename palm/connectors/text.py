@@ -99,6 +99,9 @@ class TextFile:
         self.line_number += len(lines)
         return lines
 
+    def last_line_numbers(self, count: int) -> range:
+        return range(self.line_number - count + 1, self.line_number + 1)
+
     def _check_for_utf8(self, number: int, line: str) -> None:
         with suppress(UnicodeError):
             if line.encode(self.encoding, "surrogateescape").decode() != line:

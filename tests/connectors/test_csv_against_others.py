@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
-from palm.connectors import file_source
+from palm.connectors import file_source, readers
 from palm.connectors.csv_rows import CsvRows
 from palm.connectors.csv_writer import CsvWriter, decode_rows
 from palm.named_jobs.unreadable import Unreadable
@@ -111,6 +111,30 @@ def test_lines_without_quote_marks_are_split_as_by_the_csv_module(path, lines, h
     with mock.patch.object(CsvRows, "_split_unquoted", return_value=[]):
         expected = rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8")
     assert rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8") == expected
+
+
+@generated(60)
+@given(
+    st.lists(st.text("01.-e_ntru", max_size=5) | st.just("true"), max_size=3),
+    st.sampled_from([int, float, Decimal, bool]),
+)
+def test_columns_are_converted_like_single_cells(path, cells, cls):
+    path.write_text("a,b\n" + "".join(f"x,{cell}\n" for cell in cells))
+    with mock.patch.object(CsvRows, "_plain_converter", return_value=lambda values: None):
+        expected = rows_of(path, types={"b": cls})
+    assert repr(rows_of(path, types={"b": cls})) == repr(expected)
+
+
+@generated(100)
+@given(
+    st.lists(st.sampled_from([*"1 \t\xa0\ufeff\x1a\x0b\r\udcff", "{}", "\n", "\r\n", "1\n", "1\r\n"]), max_size=6),
+    st.sampled_from(["jsonl", "lines"]),
+)
+def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
+    path.write_bytes("".join(["1\r\n", *pieces]).encode(errors="surrogateescape"))
+    with mock.patch.object(readers._Lines, "_encode_plainly", return_value=[]):
+        expected = read(Files(path, format=format))
+    assert read(Files(path, format=format)) == expected
 
 
 @generated(60)
