@@ -7,7 +7,7 @@ import io
 import re
 from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, BinaryIO, Collection, Iterator, Sequence
 
 import msgspec
@@ -22,13 +22,18 @@ _FORMULA = re.compile(r"(?![-+]?[\d.,]*\d(?:[eE][-+]?\d+)?\Z)\s*[-+=@]|[\t\r]")
 _MAY_HAVE_FORMULA = re.compile(r"\0['\s]*[-+=@\t\r]")
 _NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
 """Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
-_PLAIN_CELL = r"""[-\d][-+.\deE]*|"(?![-+=@'"\s\ufeff])[^][,;|"\\]*(?<!\s)"|true|false"""
-_UNUSUAL_ROW = re.compile(rf"\n(?!\[(?:{_PLAIN_CELL})(?:,(?:{_PLAIN_CELL}|null))*\]\n|\Z)")
-"""Matches before a JSON array that begins with null, or has a cell that is nested, a formula or needs quotes."""
+_ORDINARY_BYTES = bytes(set(range(256)).difference(b"[]{,;|\\\n"))
+"""The bytes that neither structure a JSON array, nor need quotes or begin an escape if they are in a string."""
+_UNUSUAL_EDGE = re.compile(r'"(?:[-+=@\'"\s\ufeff]|(?<=\s"))')
+"""Matches in compact JSON that has a string which is empty, is padded or may be a formula."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 decode_rows = msgspec.json.Decoder(float_hook=msgspec.Raw).decode_lines
 """Decodes JSON Lines for `CsvWriter`. Fractions stay as they are written."""
+
+
+class NewColumn(Exception):
+    """A row has a field that is not in the file's header."""
 
 
 @lru_cache(maxsize=16)
@@ -87,13 +92,22 @@ class CsvWriter:
         return "\r\n".join([*lines, ""])
 
     def format_lines(self, names: Sequence[str], lines: bytes) -> bytes:
-        """Like `format_rows`, for rows in JSON Lines. It is faster if no cell needs more than its JSON text."""
+        """Like `format_rows`, for rows in JSON Lines. It is faster if no cell needs more than its JSON text.
+
+        Raises NewColumn if a row has a field that is not in `names`.
+        """
         with suppress(ValueError):  # msgspec does not accept every name for a field
-            arrays = _encode_lines(map(msgspec.structs.astuple, decoder_for(tuple(names)).decode_lines(lines)))
-            if self._delimiter in ",;\t|" and not _UNUSUAL_ROW.search("\n" + arrays.decode()):
+            rows = decoder_for(tuple(names)).decode_lines(lines)
+            arrays = _encode_lines(map(msgspec.structs.astuple, rows))
+            is_flat = arrays.translate(None, _ORDINARY_BYTES) == b"[%b]\n" % (b"," * (len(names) - 1)) * len(rows)
+            is_plain = is_flat and b"[null" not in arrays and not _UNUSUAL_EDGE.search(arrays.decode())
+            if is_plain and self._delimiter in ",;\t|":
                 table = bytes.maketrans(b",]", f"{self._delimiter}\r".encode())
                 return arrays.replace(b",null", b",").translate(table, b'["')
-        return self.format_rows(names, decode_rows(lines)).encode()
+        records = decode_rows(lines)
+        if not set(names).issuperset(chain.from_iterable(records)):
+            raise NewColumn
+        return self.format_rows(names, records).encode()
 
     def read_back(self, file: BinaryIO) -> Iterator[Rows]:
         """Read the rows of a file that a writer with the same settings has written."""

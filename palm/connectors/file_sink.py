@@ -16,10 +16,10 @@ import re
 import zlib
 from contextlib import contextmanager
 from functools import partial
-from typing import BinaryIO, Iterator, Sequence
+from typing import Iterator, Sequence
 from urllib.parse import quote
 
-from palm.connectors.csv_writer import CsvWriter
+from palm.connectors.csv_writer import CsvWriter, NewColumn
 from palm.connectors.locations import Location, error_text, split_compression
 from palm.connectors.parquet import import_pyarrow
 from palm.connectors.read_options import Format, ReadOptions
@@ -96,8 +96,7 @@ class FileSink:
             if self._format == "parquet":
                 self._add_parquet_file(name, lambda: io.BytesIO(lines), output.types)
                 return
-            with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
-                self._write_file(file, [lambda: io.BytesIO(lines)], output.types)
+            self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
 
     def _add_parquet_file(self, name: str, part: Opener, types: ColumnType) -> None:
         """Write one of several files, with the schema that they share."""
@@ -150,16 +149,30 @@ class FileSink:
         parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
         is_appending = has_merged and location.exists(self._target)
         open_existing = partial(location.open_for_reading, self._target) if is_appending else None
-        with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
-            self._write_file(file, parts, self._job.types.result() if self._job.types else None, open_existing)
+        types = self._job.types.result() if self._job.types else None
+        self._write_file(f"{scratch}/{last}.merged", self._target, parts, types, open_existing)
         self._record_merge(merged, last)
         location.rename(f"{scratch}/{last}.merged", self._target)
 
     def _write_file(
-        self, file: BinaryIO, parts: Sequence[Opener], types: ColumnType, open_existing: Opener | None = None
+        self,
+        name: str,
+        compress_as: str,
+        parts: Sequence[Opener],
+        types: ColumnType,
+        open_existing: Opener | None = None,
     ) -> None:
         has_warned = bool(self._csv.formula)
-        write_file(file, self._format, parts, types=types, csv=self._csv, open_existing=open_existing)
+        write = partial(
+            write_file, format=self._format, parts=parts, types=types, csv=self._csv, open_existing=open_existing
+        )
+        open_file = partial(self._location.open_for_writing, name, self._scratch, compress_as=compress_as)
+        try:
+            with open_file() as file:
+                write(file, may_restart=True)
+        except NewColumn:
+            with open_file() as file:
+                write(file)
         if self._csv.formula and not has_warned:
             logging.getLogger("palm.client").warning(
                 "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
-from itertools import chain
-from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
+from itertools import chain, islice
+from typing import BinaryIO, Callable, ContextManager, Iterable, Iterator, Sequence
 
 import msgspec
 
-from palm.connectors.csv_writer import CsvWriter, Rows, decode_rows, decoder_for
+from palm.connectors.csv_writer import CsvWriter, NewColumn, Rows, decode_rows, decoder_for
 from palm.connectors.parquet import read_parquet
 from palm.connectors.read_options import Format
 from palm.errors import ResultRejected
@@ -21,7 +21,8 @@ from palm.payloads.marks import remove_marks
 
 Opener = Callable[[], ContextManager[BinaryIO]]
 
-_BATCH_BYTES = 1 << 20
+_BATCH_BYTES = 1 << 17
+"""The size of the lines that are decoded together. Their objects should fit in the processor's cache."""
 _FOREIGN_ENCODINGS = {
     "binary[postgres]",
     "binary[utf8]",
@@ -71,12 +72,16 @@ def write_file(
     types: ColumnType,
     csv: CsvWriter,
     open_existing: Opener | None = None,
+    may_restart: bool = False,
 ) -> None:
     """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
     records in `parts`.
 
     `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
     files get a column for every field that occurs in any record.
+
+    With `may_restart`, a CSV file is written in one pass, with the columns of its first rows. If a later row has
+    another field, NewColumn is raised, and the caller must discard the file.
     """
 
     def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
@@ -93,7 +98,7 @@ def write_file(
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
-    elif names := _column_names(csv, open_existing, parts):
+    elif names := _column_names(csv, open_existing, islice(_batches_of_lines(parts), 1 if may_restart else None)):
         file.write(csv.format_header(names).encode())
         if open_existing is not None:
             with open_existing() as existing:
@@ -101,15 +106,17 @@ def write_file(
                     file.write(csv.format_rows(names, rows).encode())
         for batch in _batches_of_lines(parts):
             file.write(csv.format_lines(names, batch))
+    elif may_restart:
+        raise NewColumn
 
 
-def _column_names(csv: CsvWriter, open_existing: Opener | None, parts: Sequence[Opener]) -> list[str]:
+def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterable[bytes]) -> list[str]:
     """Return the names of all fields, in the order in which they first appear."""
     names: dict[str, None] = {}
     if open_existing is not None:
         with open_existing() as existing:
             names = dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), [])))
-    for lines in _batches_of_lines(parts):
+    for lines in batches:
         names = names or dict.fromkeys(decode_rows(lines[: lines.index(b"\n")])[0])
         try:  # much faster than decoding the rows
             decoder_for(tuple(names)).decode_lines(lines)

@@ -5,6 +5,7 @@ import io
 import json
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import partial
 from unittest import mock
 
 import duckdb
@@ -17,7 +18,8 @@ from hypothesis import strategies as st
 from palm import ConnectorError, Files
 from palm.connectors import file_source, readers
 from palm.connectors.csv_rows import CsvRows
-from palm.connectors.csv_writer import CsvWriter, decode_rows
+from palm.connectors.csv_writer import CsvWriter, NewColumn, decode_rows
+from palm.connectors.writers import write_file
 from palm.named_jobs.unreadable import Unreadable
 from tests.connectors.generation import generated
 from tests.connectors.test_reading_files import read
@@ -137,6 +139,23 @@ def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
     assert read(Files(path, format=format)) == expected
 
 
+@generated(40)
+@given(st.lists(st.dictionaries(st.sampled_from('ab"'), st.integers(0, 9)), max_size=4))
+def test_a_column_that_appears_late_is_in_the_header(rows):
+    def written(**options):
+        parts = [partial(io.BytesIO, msgspec.json.encode(row) + b"\n") for row in rows]
+        write_file(file := io.BytesIO(), "csv", parts, types=None, csv=CsvWriter(), **options)
+        return file.getvalue()
+
+    names = list({name: None for row in rows for name in row})
+    assert next(csv.reader(io.StringIO(written().decode())), []) == names
+    if names and names == list(rows[0]):
+        assert written(may_restart=True) == written()
+    else:
+        with pytest.raises(NewColumn):
+            written(may_restart=True)
+
+
 @generated(60)
 @given(st.sampled_from(["a", "a;b", "a|b", "a\tb"]), st.lists(st.text('x ,"\n', max_size=3), min_size=1, max_size=4))
 def test_a_single_column_of_the_csv_module_is_read(path, name, cells):
@@ -159,8 +178,8 @@ def test_a_row_of_nulls_is_read_or_reported_with_the_option(path, caplog, delimi
 
 CELLS = (
     st.text("x", min_size=1)
-    | st.text("xé1 ,;|\t\"\\\n[]=-'\xa0\ufeff\x1a", max_size=2)
-    | st.sampled_from([None, True, "null", ",null", [1], [], {"a": 1}])
+    | st.text("xé1 ,;|\t\"\\\n[]{=-'\xa0\ufeff\x1a", max_size=2)
+    | st.sampled_from([None, True, "null", ",null", [1], [], {}, {"a": 1}])
     | st.integers()
     | st.floats(allow_nan=False, allow_infinity=False)
 )
