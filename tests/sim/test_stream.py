@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm import ButterflyServer, Client, HandlerFailed, MessageFailed, ReduceServer, RegisteredServer, SinkServer
+from palm.core.delivery.parts import MAX_PARTS
 from palm.core.route import RouteText
 from palm.testing import Simulation, simulate
 
@@ -251,6 +252,13 @@ def test_results_before_an_error_take_their_branches_and_may_exceed_a_frame() ->
         assert read(client.stream(route, b"")) == [b"l", b"both", b"both", b"r", "as asked"]
         assert read(client.stream([*route, "zip.both"], b"")) == ["as asked"]
         assert list(map(len, read(client.stream("fork.large", b"")))) == [20 << 20, 20 << 20, len("as asked")]
+
+
+def test_error_displaces_no_result_at_the_limit() -> None:
+    with simulate(Streamer, name="streamer") as sim:
+        *results, error = read(sim.client().stream("streamer.emit_at_once", MAX_PARTS + 1))
+        assert results == [b"%d" % number for number in range(MAX_PARTS)]
+        assert "more than 65536 results" in error
 
 
 def test_any_number_of_results_is_delivered() -> None:

@@ -108,8 +108,7 @@ def with_yielded_results(
             fork, stages, results = failure.yielded
             runs_later_stages = min(stages) < len(header.route)
             last: Any = failure._replace(yielded=None, indefinite=failure.indefinite or runs_later_stages)
-            split = Split(fork, (*stages[: MAX_PARTS - 1], next_stage), (*results[: MAX_PARTS - 1], last))
-            payloads[index], statuses[index] = split, Status.MANY
+            payloads[index], statuses[index] = Split(fork, (*stages, next_stage), (*results, last)), Status.MANY
     return payloads, statuses
 
 
@@ -131,14 +130,21 @@ def _split_pieces(
         if may_pack and type(split.results[-1]) is bytes and sum(map(len, split.results)) <= MAX_PACKED_BYTES:
             yield [(stage_after(header.route, header.stage), [item], [split.results])]
             continue
-        count = len(split.results)
-        for first in range(0, count, CHUNK_RESULTS):
-            stages, results = split.stages[first : first + CHUNK_RESULTS], split.results[first : first + CHUNK_RESULTS]
-            parts = divide(item, header.stage, split.fork, count, range(first, first + len(results)))
+        # If a failure follows `MAX_PARTS` results, the last part is split again, into its result and the failure.
+        count = min(len(split.results), MAX_PARTS)
+        unshared = count if count == len(split.results) else count - 1
+        for first in range(0, unshared, CHUNK_RESULTS):
+            stop = min(first + CHUNK_RESULTS, unshared)
+            stages, results = split.stages[first:stop], split.results[first:stop]
+            parts = divide(item, header.stage, split.fork, count, range(first, stop))
             if stages.count(stages[0]) == len(stages):
                 yield [(stages[0], parts, results)]
             else:
                 yield zip(stages, zip(parts, strict=True), zip(results, strict=True), strict=True)
+        if unshared < count:
+            shared = divide(item, header.stage, split.fork, count, range(unshared, count))
+            rest = Split(split.fork, split.stages[unshared:], split.results[unshared:])
+            yield from _split_pieces(header, shared, [rest], may_pack=False)
 
 
 def _with_headers(header: Header, chunk: _Chunk) -> dict[Header, Columns]:
