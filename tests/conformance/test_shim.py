@@ -72,7 +72,7 @@ async def test_write_with_a_cut_response_is_applied_and_indefinite() -> None:
             with pytest.raises(RegistryUnavailable):
                 await shim.put("/a/2", b"x")
             network.remove_rule(cut)
-            assert [record.key for record in (await shim.get("/a/")).records] == ["/a/1"]
+            assert [record.key for record in (await registry.get("/a/")).records] == ["/a/1"]
             assert shim.failures == 0, "the registry was not at fault"
         finally:
             await shim.aclose()

@@ -7,19 +7,19 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from palm.errors import AuthRefused
-from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdSettings
 from palm.ports.registry import Revision
 from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd, etcd_with_auth, make_certificates
+from tests.support.etcd_timing import opened
 
 PREFIX = "/palm/"
 TOKEN_TTL_S = 2
@@ -37,15 +37,6 @@ def secure(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """An etcd that uses TLS and requires a client certificate."""
     with etcd(request.param, tls=True, client_cert=True) as cluster:
         yield cluster
-
-
-@asynccontextmanager
-async def opened(settings: EtcdSettings) -> AsyncIterator[EtcdRegistry]:
-    registry = EtcdRegistry(settings)
-    try:
-        yield registry
-    finally:
-        await registry.aclose()
 
 
 def authentications(cluster: Cluster) -> int:
@@ -249,7 +240,7 @@ async def test_renewed_client_certificate_is_reloaded(secure: Cluster, tmp_path:
     certificates = secure.certificates
     assert certificates is not None
     unrelated = make_certificates(tmp_path)
-    settings = secure.settings(timeout_s=2.0, cert=unrelated.client_cert, key=unrelated.client_key)
+    settings = secure.settings(cert=unrelated.client_cert, key=unrelated.client_key)
     async with opened(settings) as registry:
         with pytest.raises(AuthRefused, match="(?i)certificate"):
             await registry.get(PREFIX)

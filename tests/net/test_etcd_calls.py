@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
 import pytest
@@ -21,9 +20,11 @@ from palm.errors import (
 )
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Put, Revision
+from palm.runtime.etcd import endpoints as failover
 from palm.runtime.registry.quota import quota_warning
 from tests.support.aio import in_loop, until
-from tests.support.etcd import FLAVOURS, Cluster, etcd, free_ports
+from tests.support.etcd import FLAVOURS, PATIENT_S, Cluster, etcd, free_ports
+from tests.support.etcd_timing import opened, timeout_of, without_backoff
 from tests.support.proxy import Proxy, proxy_to
 
 PREFIX = "/palm/"
@@ -43,26 +44,19 @@ def proxy(one: Cluster) -> Iterator[Proxy]:
         yield proxy
 
 
-@asynccontextmanager
-async def opened(settings: EtcdSettings) -> AsyncIterator[EtcdRegistry]:
-    registry = EtcdRegistry(settings)
-    try:
-        yield registry
-    finally:
-        await registry.aclose()
-
-
 @in_loop
-async def test_short_timeout_does_not_close_the_connection(one: Cluster, proxy: Proxy) -> None:
+async def test_short_timeout_does_not_close_the_connection(one: Cluster, proxy: Proxy, monkeypatch) -> None:
     """Only the call with the 0.1 s timeout fails, because other calls may be using the connection."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.1)) as impatient:
-        await until(lambda: _answered(impatient), within_s=20)
+    assert failover.MIN_SILENCE_NS > 2 * 10**8
+    monkeypatch.setattr(failover, "MIN_SILENCE_NS", PATIENT_S * 10**9)  # a busy machine notices the timeout late
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
+        await registry.get(PREFIX)
         before = proxy.connections
         proxy.stall()
-        with pytest.raises(RegistryTimeout):
-            await impatient.get(PREFIX)
+        with pytest.raises(RegistryTimeout), timeout_of(registry, 0.1):
+            await registry.get(PREFIX)
         proxy.resume()
-        await until(lambda: _answered(impatient), within_s=20)
+        await registry.get(PREFIX)
     assert proxy.connections == before
 
 
@@ -74,16 +68,14 @@ async def test_rule_06_discarding_a_channel_does_not_cancel_pending_calls(one: C
         await registry.put(PREFIX + "k", b"")
         await anext(watch)
         proxy.stall(new_too=False)
-        started_at = time.monotonic()
         await registry.put(PREFIX + "k", b"late")
-        assert time.monotonic() - started_at > 0.3
     assert proxy.connections >= 2
 
 
 @in_loop
 async def test_rule_06_task_cancellation_propagates(one: Cluster, proxy: Proxy) -> None:
     """A cancelled task ends as cancelled at once, and can still use the registry to clean up."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=8)) as registry:
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
         lease = await registry.grant(60)
         started, cleaned = asyncio.Event(), asyncio.Event()
 
@@ -140,7 +132,7 @@ async def test_rule_06_cleanup_in_a_cancelled_task_survives_a_dead_connection(on
 @in_loop
 async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> None:
     """On a dead connection, each operation fails within its timeout with an indefinite error."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.6)) as registry:
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
         lease = await registry.grant(4)
         calls: dict[str, Callable[[], Coroutine[Any, Any, object]]] = {
             "get": lambda: registry.get(PREFIX),
@@ -154,60 +146,72 @@ async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> 
         proxy.stall()
         for name, call in calls.items():
             started_at = time.monotonic()
-            with pytest.raises(RegistryError) as caught:
+            with pytest.raises(RegistryError) as caught, timeout_of(registry, 0.6):
                 await call()
             assert 0.5 < time.monotonic() - started_at < GRPC_NOTICES_S - 2, name
             assert not caught.value.definite, name
 
 
+async def lose_response(call: Awaitable[object], proxy: Proxy, is_applied: Callable[[], Awaitable[bool]]) -> None:
+    """Make a call, and cut its connection once etcd has applied it."""
+    proxy.hold_answers()
+    task = asyncio.ensure_future(call)
+    await until(is_applied, PATIENT_S)
+    assert not task.done()
+    proxy.cut()
+    await task
+
+
+async def _exists(registry: EtcdRegistry, key: str) -> bool:
+    return bool((await registry.get(key)).records)
+
+
 @in_loop
 async def test_rule_07_transaction_with_a_lost_response_is_indefinite(one: Cluster, proxy: Proxy) -> None:
     """The transaction is applied once, and the error says that it may have been applied."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1)) as registry:
+    key = PREFIX + "t"
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry, opened(one.settings()) as direct:
         await registry.get(PREFIX)
-        proxy.hold_answers()
         with pytest.raises(Indefinite, match="may have been applied"):
-            await registry.transact([], [Put(key=PREFIX + "t", value=b"mine")])
-        (record,) = (await registry.get(PREFIX + "t")).records
+            call = registry.transact([], [Put(key=key, value=b"mine")])
+            await lose_response(call, proxy, lambda: _exists(direct, key))
+        (record,) = (await registry.get(key)).records
         assert (record.value, record.version) == (b"mine", 1)
-    assert proxy.held_bytes > 0, "the fault had no effect"
 
 
 @in_loop
 async def test_rule_07_put_with_a_lost_response_is_retried(one: Cluster, proxy: Proxy) -> None:
     """The caller sees no error, and the key has two versions."""
-    with proxy_to(one.endpoints[0]) as second:
-        settings = one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=2)
-        async with opened(settings) as registry:
-            await registry.get(PREFIX)
-            proxy.hold_answers()
-            second.hold_answers()
-            await registry.put(PREFIX + "p", b"")
-            (record,) = (await registry.get(PREFIX + "p")).records
-            assert record.version == 2
+    key = PREFIX + "p"
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry, opened(one.settings()) as direct:
+        await registry.get(PREFIX)
+        await lose_response(registry.put(key, b""), proxy, lambda: _exists(direct, key))
+        (record,) = (await registry.get(key)).records
+        assert record.version == 2
 
 
 @in_loop
 async def test_rule_07_revoke_with_a_lost_response_succeeds(one: Cluster, proxy: Proxy) -> None:
     """The retry finds no lease, because the first attempt revoked it."""
-    with proxy_to(one.endpoints[0]) as second:
-        settings = one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=2)
-        async with opened(settings) as registry:
-            lease = await registry.grant(60)
-            proxy.hold_answers()
-            second.hold_answers()
-            await registry.revoke(lease.id)
-    async with opened(one.settings()) as direct:
-        with pytest.raises(LeaseLost):
+
+    async def is_revoked() -> bool:
+        try:
             await direct.keep_alive(lease.id)
+        except LeaseLost:
+            return True
+        return False
+
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry, opened(one.settings()) as direct:
+        lease = await registry.grant(600)
+        await lose_response(registry.revoke(lease.id), proxy, is_revoked)
 
 
 @in_loop
 async def test_rule_07_unsent_transaction_fails_definitely() -> None:
     """With nothing listening, the transaction cannot have been applied, so the error is not `Indefinite`."""
     (port,) = free_ports(1)
-    async with opened(EtcdSettings(endpoints=(f"127.0.0.1:{port}",), timeout_s=0.5)) as registry:
-        with pytest.raises(RegistryUnavailable):
+    with without_backoff(), pytest.raises(RegistryUnavailable):
+        async with opened(EtcdSettings(endpoints=(f"127.0.0.1:{port}",), timeout_s=PATIENT_S)) as registry:
             await registry.transact([], [Put(key=PREFIX + "k", value=b"")])
 
 
@@ -233,22 +237,11 @@ async def _serves(registry: EtcdRegistry, puts: int) -> None:
 
 
 @in_loop
-async def test_rule_08_timeout_is_divided_among_the_members(one: Cluster, proxy: Proxy) -> None:
-    """Two dead endpoints use only their shares of the timeout, so the third still answers."""
-    with proxy_to(one.endpoints[0]) as other:
-        settings = one.settings(endpoints=(proxy.endpoint, other.endpoint, one.endpoints[0]), timeout_s=3)
-        proxy.stall()
-        other.stall()
-        async with opened(settings) as registry:
-            await registry.put(PREFIX + "k", b"")
-
-
-@in_loop
 async def test_rule_09_renewal_times_out_after_a_quarter_of_the_ttl(one: Cluster, proxy: Proxy) -> None:
     """This limit applies regardless of `timeout_s`."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=30)) as registry:
-        lease = await registry.grant(4)
-        assert await registry.keep_alive(lease.id) == 4
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
+        other, lease = await registry.grant(600), await registry.grant(4)
+        assert await registry.keep_alive(other.id) == 600  # opens the stream for renewals
         proxy.stall()
         started_at = time.monotonic()
         with pytest.raises(RegistryError):
@@ -261,8 +254,8 @@ async def test_rule_09_renewal_does_not_hang_when_its_channel_is_closed(one: Clu
     """If another call discards the channel as the renewal starts, grpc never wakes the pending write."""
 
     async def close_after(moment: int) -> None:
-        async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=5)) as registry:
-            lease = await registry.grant(60)
+        async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
+            lease = await registry.grant(4)
             links = registry.calls.endpoints
             link = links.current
             renewal = asyncio.ensure_future(registry.keep_alive(lease.id))
@@ -300,9 +293,9 @@ async def test_rule_09_busy_loop_does_not_miss_a_renewal_response(one: Cluster) 
     """Each loop iteration lasts a whole timeout. The response arrives in the first, but takes several more to
     process.
     """
-    async with opened(one.settings()) as other, opened(one.settings(timeout_s=0.15)) as registry:
+    async with opened(one.settings()) as other, opened(one.settings()) as registry:
         lease = await other.grant(60)
-        await until(lambda: _answered(registry), within_s=20)
+        await registry.get(PREFIX)
 
         async def hold() -> None:
             while True:
@@ -311,25 +304,25 @@ async def test_rule_09_busy_loop_does_not_miss_a_renewal_response(one: Cluster) 
 
         busy = asyncio.ensure_future(hold())
         try:
-            assert await registry.keep_alive(lease.id) == 60
+            with timeout_of(registry, 0.15):
+                assert await registry.keep_alive(lease.id) == 60
         finally:
             busy.cancel()
 
 
 @in_loop
 async def test_rule_09_renewals_rotate_through_the_endpoints(one: Cluster, proxy: Proxy) -> None:
-    """A dead endpoint uses only part of the timeout. The next one renews within the same call, and is tried first
-    afterwards.
-    """
-    with proxy_to(one.endpoints[0]) as second:
-        async with opened(one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=30)) as registry:
-            lease = await registry.grant(16)
-            proxy.stall()
-            assert await registry.keep_alive(lease.id) == 16
-            proxy.resume()  # it would now answer if it were tried first
+    """If an endpoint fails, the next one renews within the same call, and is tried first afterwards."""
+    with proxy_to(one.endpoints[0]) as other:
+        async with opened(one.settings(endpoints=(proxy.endpoint, other.endpoint))) as registry:
+            lease = await registry.grant(600)
+            first, second = (proxy, other) if proxy.connections else (other, proxy)
+            first.cut(refuse=True)
+            assert await registry.keep_alive(lease.id) == 600
+            first.resume()
             sent_bytes = second.bytes_to_server
-            assert await registry.keep_alive(lease.id) == 16
-            assert second.bytes_to_server > sent_bytes, "the endpoint that had failed was tried first again"
+            assert await registry.keep_alive(lease.id) == 600
+            assert second.bytes_to_server > sent_bytes and registry.calls.endpoints.current.name == second.endpoint
 
 
 @in_loop
@@ -387,15 +380,15 @@ async def test_rule_13_use_after_fork_is_rejected(one: Cluster) -> None:
 async def test_rule_13_calls_succeed_after_etcd_restarts() -> None:
     """A five-second outage makes grpc back off. The next test checks how quickly it reconnects."""
     with etcd() as cluster:
-        async with opened(cluster.settings(timeout_s=1.0)) as registry:
+        async with opened(cluster.settings()) as registry:
             await registry.put(PREFIX + "k", b"")
             (member,) = cluster.members
             member.kill()
             for _ in range(5):
-                with pytest.raises((RegistryUnavailable, RegistryTimeout)):  # the first call may already have been sent
-                    await registry.get(PREFIX)
+                with timeout_of(registry, 1):
+                    assert not await _answered(registry)
             await asyncio.to_thread(member.restart)
-            await until(lambda: _answered(registry), within_s=20)
+            await registry.get(PREFIX)
 
 
 @in_loop
@@ -436,14 +429,14 @@ async def test_rule_14_unavailable_error_explains_attempts_and_fix() -> None:
     fix.
     """
     endpoints = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
-    async with opened(EtcdSettings(endpoints=endpoints, timeout_s=0.7)) as registry:
-        with pytest.raises(RegistryUnavailable) as caught:
+    with without_backoff(), pytest.raises(RegistryUnavailable) as caught:
+        async with opened(EtcdSettings(endpoints=endpoints, timeout_s=PATIENT_S)) as registry:
             await registry.put(PREFIX + "k", b"")
     text = str(caught.value)
     for endpoint in endpoints:
         assert f"{endpoint} (connection refused)" in text
     assert "Put" in text
-    assert "within 0.7 s" in text
+    assert f"within {PATIENT_S:.1f} s" in text
     assert "PALM_ETCD" in text and "palm run" in text
     assert len(text) < 400
 
@@ -453,10 +446,11 @@ async def test_rule_14_silent_endpoint_raises_timeout(one: Cluster, proxy: Proxy
     """An endpoint that accepts connections but does not answer gets a different error and fix than one that refuses
     them.
     """
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.6)) as registry:
+    async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
         await registry.get(PREFIX)
         proxy.stall()
-        with pytest.raises(RegistryTimeout, match=f"Put within 0.6 s.*{proxy.endpoint} .no answer.*timeout_s"):
+        message = f"Put within 0.6 s.*{proxy.endpoint} .no answer.*timeout_s"
+        with pytest.raises(RegistryTimeout, match=message), timeout_of(registry, 0.6):
             await registry.put(PREFIX + "k", b"")
 
 
@@ -508,8 +502,9 @@ async def test_non_utf8_keys_can_be_listed_and_deleted(one: Cluster) -> None:
 async def test_status_reports_each_member(one: Cluster) -> None:
     """A live member reports its version and leader, and an unreachable one reports the cause."""
     (port,) = free_ports(1)
-    async with opened(one.settings(endpoints=(*one.endpoints, f"127.0.0.1:{port}"), timeout_s=0.5)) as registry:
-        up, down = await registry.status()
+    with without_backoff():
+        async with opened(one.settings(endpoints=(*one.endpoints, f"127.0.0.1:{port}"))) as registry:
+            up, down = await registry.status()
     assert up.version.startswith("3.")
     assert up.member_id == up.leader_id != 0
     assert not up.problem

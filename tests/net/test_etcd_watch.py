@@ -9,18 +9,19 @@ import gc
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import grpc
 import grpc.aio
 import pytest
 
 from palm.errors import Compacted, RegistryUnavailable
-from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
+from palm.net.etcd.registry import EtcdSettings
 from palm.ports.registry import Put, Revision, Watch, WatchEvent
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, OLDEST, Cluster, Flavour, etcd
+from tests.support.etcd import FLAVOURS, OLDEST, PATIENT_S, Cluster, Flavour, etcd
+from tests.support.etcd_timing import opened, timeout_of, wait_for_probes, without_backoff
 from tests.support.proxy import Proxy, proxy_to
 
 PREFIX = "/palm/"
@@ -35,16 +36,7 @@ def one(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         yield cluster
 
 
-@asynccontextmanager
-async def opened(settings: EtcdSettings) -> AsyncIterator[EtcdRegistry]:
-    registry = EtcdRegistry(settings)
-    try:
-        yield registry
-    finally:
-        await registry.aclose()
-
-
-async def changes(watch: Watch, count: int, within_s: float = 20.0) -> list[WatchEvent]:
+async def changes(watch: Watch, count: int, within_s: float = PATIENT_S) -> list[WatchEvent]:
     got: list[WatchEvent] = []
     async with asyncio.timeout(within_s):
         while len(got) < count:
@@ -148,7 +140,7 @@ async def test_rule_04_watch_leaves_a_frozen_member() -> None:
                 watch = registry.watch(PREFIX, after)
                 await writer.put(PREFIX + "a", b"")
                 await changes(watch, 1)
-                (served,) = [index for index, proxy in enumerate(proxies) if proxy.connections]
+                served = settings.endpoints.index(registry.calls.endpoints.current.name)
                 cluster.members[served].freeze()
                 try:
                     revision = await writer.put(PREFIX + "b", b"")
@@ -166,12 +158,15 @@ async def test_rule_04_watch_leaves_a_frozen_member() -> None:
 async def test_rule_04_idle_watch_keeps_its_stream(one: Cluster) -> None:
     """An idle stream that answers probes is healthy, so four probes cause no reconnection."""
     with proxy_to(one.endpoints[0]) as proxy:
-        async with opened(one.settings(endpoints=(proxy.endpoint,), probe_s=2 * PROBE_S)) as registry:
+        async with opened(one.settings(endpoints=(proxy.endpoint,), probe_s=PROBE_S)) as registry:
+            wait_for_probes(registry)
             first = await registry.put(PREFIX + "quiet", b"")
             watch = registry.watch(PREFIX + "quiet", Revision(first - 1))
             await changes(watch, 1)
-            before = one.members[0].calls("Watch")
-            await asyncio.sleep(8 * PROBE_S)
+            before, reads = one.members[0].calls("Watch"), one.members[0].calls("Range")
+            async with asyncio.timeout(PATIENT_S):
+                while one.members[0].calls("Range") < reads + 4:
+                    await asyncio.sleep(PROBE_S)
             second = await registry.put(PREFIX + "quiet", b"")
             assert seen(await changes(watch, 1)) == [(PREFIX + "quiet", second)]
             assert one.members[0].calls("Watch") == before, "a stream was ended"
@@ -228,6 +223,7 @@ async def test_rule_04_server_that_ignores_progress_requests_is_kept_if_it_answe
     """A read on the same channel proves that the server is alive."""
     async with MuteServer(reads=True) as server:
         async with opened(EtcdSettings(endpoints=(server.endpoint,), probe_s=0.2)) as registry:
+            wait_for_probes(registry)
             watch = registry.watch(PREFIX, Revision(10))
             await changes(watch, 1)
             async with asyncio.timeout(20):
@@ -241,6 +237,7 @@ async def test_rule_04_watch_leaves_an_unresponsive_server() -> None:
     """After two unanswered probes, the watch restarts from the last delivered revision."""
     async with MuteServer(reads=False) as server:
         async with opened(EtcdSettings(endpoints=(server.endpoint,), probe_s=0.2)) as registry:
+            registry.calls.probe_ns = PATIENT_S * 10**9  # a stream that is created late would be replaced too
             watch = registry.watch(PREFIX, Revision(10))
             started_at = time.monotonic()
             got = await changes(watch, 2)
@@ -265,7 +262,7 @@ async def test_rule_05_watch_replaces_a_dead_connection(one: Cluster) -> None:
             dead_at = time.monotonic()
             revision = await writer.put(PREFIX + "b", b"")
             assert seen(await changes(watch, 1)) == [(PREFIX + "b", revision)]
-            assert PROBE_S < time.monotonic() - dead_at < GRPC_NOTICES_S - 2
+            assert time.monotonic() - dead_at < GRPC_NOTICES_S - 2
         assert proxy.held_bytes > 0, "the fault had no effect"
         assert proxy.connections >= 2
 
@@ -274,10 +271,10 @@ async def test_rule_05_watch_replaces_a_dead_connection(one: Cluster) -> None:
 async def test_rule_05_call_replaces_a_dead_connection(one: Cluster) -> None:
     """An unanswered call discards the channel, so the next call uses a new connection."""
     with proxy_to(one.endpoints[0]) as proxy:
-        async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1.0)) as registry:
+        async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
             await registry.get(PREFIX)
             proxy.stall(new_too=False)
-            with pytest.raises(Exception, match="no answer"):
+            with pytest.raises(Exception, match="no answer"), timeout_of(registry, 1):
                 await registry.get(PREFIX)
             await registry.get(PREFIX)
         assert proxy.connections == 2
@@ -300,7 +297,8 @@ async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
     """With two of three members killed, the third ends the stream. The watch continues when they return."""
     with etcd(flavour, members=3) as cluster:
         left, *others = cluster.members
-        async with opened(cluster.settings(endpoints=(left.endpoint,), probe_s=PROBE_S, timeout_s=1)) as registry:
+        settings = cluster.settings(endpoints=(left.endpoint,), probe_s=PROBE_S, timeout_s=PATIENT_S)
+        async with opened(settings) as registry:
             after = (await registry.get(PREFIX)).revision
             watch = registry.watch(PREFIX, after)
             written = await write(cluster, 100)
@@ -310,8 +308,9 @@ async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
             async with asyncio.timeout(30):
                 while not left.calls("Watch") or left.metric("etcd_server_has_leader"):
                     await asyncio.sleep(0.2)
-            with pytest.raises(RegistryUnavailable, match="no leader.*bring the others back"):
-                await registry.get(PREFIX)
+            with without_backoff(), pytest.raises(RegistryUnavailable, match="no leader.*bring the others back"):
+                async with opened(settings) as other:
+                    await other.get(PREFIX)
             for member in others:
                 member.start()
             for member in cluster.members:

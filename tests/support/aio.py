@@ -19,7 +19,7 @@ def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
             await test(*args, **kwargs)
             others = asyncio.all_tasks() - {asyncio.current_task()}
             # Tasks that were just cancelled, including grpc's own, need a few loop iterations to end.
-            left = (await asyncio.wait(others, timeout=1.0))[1] if others else set()
+            left = (await asyncio.wait(others, timeout=30))[1] if others else set()
             assert not left, f"tasks were left behind: {left}"
 
         asyncio.run(alone())

@@ -36,7 +36,9 @@ OLDEST: Flavour = "debian" if is_expected("etcd") else "wheel"
 NEWEST: Flavour = "current" if is_expected("etcd-current") else "wheel"
 FLAVOURS: tuple[Flavour, ...] = ("debian", NEWEST)
 """The versions for tests that compare them. One of them is always installed."""
-START_S = 20.0
+START_S = 60.0
+PATIENT_S = 60
+"""The timeout of requests that should succeed."""
 ROOT_PASSWORD = "root-password"
 QUICK_LOGIN = "--bcrypt-cost=4"
 """By default, etcd spends 80 ms of CPU time checking each client's password."""
@@ -219,9 +221,13 @@ class Cluster:
         return next(member for member in self.members if member.is_leader)
 
     def settings(self, **changes: object) -> EtcdSettings:
-        """Return settings for this cluster, with `changes` applied."""
+        """Return settings for this cluster, with `changes` applied.
+
+        Several members get a shorter timeout, because a request waits for its share of that at a frozen one.
+        """
         ca = self.certificates.ca if self.certificates else ""
-        values: dict[str, object] = {"endpoints": self.endpoints, "ca": ca}
+        timeout_s = PATIENT_S if len(self.members) == 1 else 12
+        values: dict[str, object] = {"endpoints": self.endpoints, "ca": ca, "timeout_s": timeout_s}
         return EtcdSettings(**(values | changes))  # type: ignore[arg-type] tests pass fields by name
 
     def compact(self, revision: int) -> None:
