@@ -197,9 +197,10 @@ def cpu_s() -> float:
 _CPU_S_AT_SETUP = pytest.StashKey[float]()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
     item.stash[_CPU_S_AT_SETUP] = cpu_s()
+    return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
