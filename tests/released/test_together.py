@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from filelock import FileLock
 
 from palm import Client, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
@@ -20,17 +21,26 @@ RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2"]
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
+SCRIPT = """
+import gc, runpy
+gc.set_threshold(200_000)  # rare collections make it start faster
+runpy.run_module("palm", run_name="__main__")
+"""
 
 
 @pytest.fixture
-def released(release: str, tmp_path: Path) -> str:
-    """A script that runs that release's `palm` command. Rare garbage collections make it start faster."""
-    archive = subprocess.run([require("git"), "-C", ROOT, "archive", release, "palm"], capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
-    script = tmp_path / "released.py"
-    script.write_text("import gc, runpy\ngc.set_threshold(200_000)\nrunpy.run_module('palm', run_name='__main__')\n")
+def released(release: str, run_folder: Path) -> str:
+    """A script that runs that release's `palm` command. All tests share its folder, and so its bytecode."""
+    git, script = require("git"), run_folder / release / "released.py"
+    with FileLock(run_folder / f"{release}.lock"):
+        if not script.exists():
+            archive = subprocess.run(
+                [git, "-C", ROOT, "archive", f"--prefix={release}/", release, "palm"], capture_output=True
+            )
+            if archive.returncode:
+                pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
+            subprocess.run(["tar", "-x", "-C", run_folder], input=archive.stdout, check=True)
+            script.write_text(SCRIPT)
     return str(script)
 
 
