@@ -14,6 +14,7 @@ from palm.client_core.jobs.job import runner_of
 from palm.errors import BadRequest
 from palm.testing import simulate
 from palm.wire.metadata import MAX_HEADERS_BYTES, encode_metadata
+from tests.support.examples import seeds
 
 TRACE = bytes(range(16))
 
@@ -122,7 +123,7 @@ def test_headers_reach_every_kind_of_stage() -> None:
         assert list(results) == [["ann"] * STAMPS] * 20
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_redelivered_and_returned_messages_keep_their_headers(seed: int) -> None:
     with simulate(Plain, name="plain", instances=3, seed=seed, service_s=0.02) as sim:
         sim.serve(Parallel, name="parallel", instances=3, service_s=0.02)

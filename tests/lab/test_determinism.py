@@ -28,6 +28,7 @@ ORDER_SENSITIVE = (
     "store/newcomer",
 )
 """One scenario for each order-sensitive part of PALM. `nox -s sweep` runs all scenarios under the guard."""
+FOR_CI = ("chaos/two-stages", "secure/leaders")
 
 SERVERS = """
 import ctypes
@@ -107,7 +108,7 @@ def scenario(folder: Path, function: str) -> Path:
 
 @pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 @pytest.mark.parametrize(
-    "name", [*ORDER_SENSITIVE[::2], *(pytest.param(name, marks=pytest.mark.long) for name in ORDER_SENSITIVE[1::2])]
+    "name", [pytest.param(name, marks=[pytest.mark.long] * (name not in FOR_CI)) for name in ORDER_SENSITIVE]
 )
 def test_scenario_is_deterministic_across_processes(name: str, checker: DeterminismChecker) -> None:
     """The processes differ in hash seed, memory addresses, time zone and real time."""

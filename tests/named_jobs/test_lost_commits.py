@@ -15,9 +15,10 @@ from palm import Files, JobTakenOver, JournalError, RegisteredServer
 from palm.testing import Simulation
 from scenarios.durable.stream import ROUTE, Minutes, Paced, Users, clicks, observed, serial
 from tests.named_jobs.test_named_jobs import Collect, Rows, rows
+from tests.support.examples import seeds
 
 COUNT = 40
-SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 200))]
+SEEDS = seeds(200, in_ci=3)
 
 
 class Maths(RegisteredServer):

@@ -20,12 +20,18 @@ from tests.support.planted import PLANTED
 ROOT = Path(__file__).parents[2] / "scenarios"
 FIRST_BUGS = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
 SLOW = (
+    "durable/takeover",
     "ends/torn",
+    "flow/zip",
+    "poison/no-registry",
+    "pressure/many-jobs",
     "real/no-registry",
     "functions/once",
     "registered/answer-lost",
     "registry/late-watch",
     "restart/rolling",
+    "scatter/part-worker-crash",
+    "store/disks",
 )
 FOR_CI = {file: FIRST_BUGS[file] for file in sorted(FIRST_BUGS)[::3] if file not in SLOW}
 """To save time, CI tries one bug in every third scenario, except the slowest. The other cases are marked `long`."""

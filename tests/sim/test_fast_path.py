@@ -19,6 +19,7 @@ from palm.runtime.fast_path import IdleFastPath
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testing import simulate
+from tests.support.examples import seeds
 from tests.tasks.mail import Mail
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
@@ -127,7 +128,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
     return used
 
 
-@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 100))])
+@pytest.mark.parametrize("seed", seeds(100, in_ci=2))
 def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     used = compare(monkeypatch, lambda: calls_under_faults(seed))
     assert used["ClientFastPath.start_call"] and used["ClientFastPath.end_call"] and used["ServerFastPath.handle"]

@@ -12,6 +12,7 @@ import palm
 from palm import ButterflyServer, RegisteredServer, SinkServer
 from palm.core.peers.subset import MIN_SUBSET
 from palm.testing import Simulation
+from tests.support.examples import seeds
 
 LAYOUTS = pytest.mark.parametrize("route", [["work.nap"], ["front.on", "work.nap"]], ids=["first", "later"])
 
@@ -68,7 +69,7 @@ def test_connections_close_at_rest_and_reopen_for_the_next_call(route, instances
             assert connections(sim) == 0
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_first_call_into_a_large_second_stage_does_not_wait_for_a_heartbeat(seed):
     with Simulation(seed=seed) as sim:
         serve(sim, 8)

@@ -8,6 +8,7 @@ import pytest
 
 from palm import ButterflyServer, RegisteredServer
 from palm.testing import simulate
+from tests.support.examples import seeds
 
 MAX_DELAY_S = 0.5
 
@@ -34,7 +35,7 @@ class Front(RegisteredServer):
     [(Plain, ["killed.work"]), (Plain, ["front.pass_on", "killed.work"]), (Shared, ["killed.work"])],
     ids=["call", "stage", "worker"],
 )
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_work_of_a_killed_process_is_redelivered_at_once(kind: type, route: list[str], seed: int) -> None:
     """The instance is killed in the middle of the message, while another one is idle."""
     with simulate(kind, name="killed", instances=3, seed=seed) as sim:
@@ -57,7 +58,7 @@ def test_work_of_a_killed_process_is_redelivered_at_once(kind: type, route: list
         assert 0.15 <= sim.now - began <= 0.15 + MAX_DELAY_S
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_killed_leader_is_replaced_at_once(seed: int) -> None:
     """The client asks the new leader, and the worker that holds the message answers it, so nothing runs twice."""
     with simulate(Shared, name="killed", instances=3, seed=seed) as sim:

@@ -18,6 +18,7 @@ from palm.sim.world import World
 from palm.testing import Simulation
 from palm.wire.record import instances_prefix
 from tests.sim.test_secure import Echo
+from tests.support.examples import seeds
 from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
@@ -84,7 +85,7 @@ def states(sim: Simulation) -> list[str]:
     return [instance.serving.secure_listener.membership.state for instance in sim.cluster.instances["echo"]]
 
 
-@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(n, marks=pytest.mark.long) for n in range(16, 200))])
+@pytest.mark.parametrize("seed", seeds(200, in_ci=4))
 def test_only_secure_off_makes_a_server_more_open(seed: int) -> None:
     """Commands, backups, restores and partitions in a random order, with an instance that cannot switch."""
     rng, rank = random.Random(seed), {"open": 0, "opening": 0, "securing": 1, "on": 2}.__getitem__

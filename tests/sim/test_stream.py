@@ -13,6 +13,7 @@ from palm import ButterflyServer, Client, HandlerFailed, MessageFailed, ReduceSe
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.route import RouteText
 from palm.testing import Simulation, simulate
+from tests.support.examples import seeds
 
 WORDS = [b"a", b"boat", b"in", b"the", b"harbour"]
 INTERVAL_S = 0.2
@@ -121,7 +122,7 @@ def test_results_arrive_while_the_function_runs(kind: type, route: RouteText) ->
                 assert abs(after_s - index * INTERVAL_S) <= MAX_DELAY_S
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("route", ["streamer.emit", "streamer.emit_in_child"])
 def test_no_result_is_duplicated_when_another_instance_reruns_the_message(route: str, seed: int) -> None:
     """The first instance dies after its third result."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 ALL = "PALM_ALL_EXAMPLES" in os.environ
 LONG_SCENARIOS = ("flow/many-results",)
 """The bug that it finds is found by `tests/core/test_many_parts.py`, too."""
@@ -11,3 +13,8 @@ LONG_SCENARIOS = ("flow/many-results",)
 
 def scaled(examples: int) -> int:
     return examples if ALL else examples // 4
+
+
+def seeds(count: int, in_ci: int = 1) -> list[object]:
+    """Return `count` seeds as parameters of a test. All but the first `in_ci` are marked `long`."""
+    return [pytest.param(seed, marks=[pytest.mark.long] * (seed >= in_ci)) for seed in range(count)]

@@ -12,6 +12,7 @@ import pytest
 import palm
 from palm.errors import ClientKilled, JournalError
 from palm.testing import Simulation, explore, simulate
+from tests.support.examples import seeds
 from tests.tasks.mail import RUNS, Mail, ran
 
 
@@ -225,7 +226,7 @@ def chaos(seed: int) -> str:
         return sim.trace_hash
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
+@pytest.mark.parametrize("seed", seeds(40))
 def test_every_task_ends_under_crashes_of_clients_servers_and_the_journal(seed: int) -> None:
     chaos(seed)
 

@@ -18,6 +18,7 @@ from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
 from palm.testing import Simulation
 from tests.gateway.test_metrics_under_faults import scrape_repeatedly, total
+from tests.support.examples import seeds
 
 STARTS: list[tuple[float, str, str]] = []
 """The time, name and id of each start."""
@@ -81,7 +82,7 @@ def nothing_has_started() -> None:
         recorded.clear()
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, in_ci=2))
 def test_paused_and_limited_names_hold_up_no_other_and_the_rest_start_in_order(seed: int) -> None:
     rng = random.Random(seed)
     names, instances = rng.choices(["shop.a", "shop.b", "shop.paused", "shop.limited"], k=60), 1 + seed % 2
@@ -170,7 +171,7 @@ def test_waiting_for_a_deploy_uses_up_no_retry() -> None:
         assert len(STARTS) == 10 + 7
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_rolling_deploy_neither_drops_nor_doubles_a_firing_and_ends_with_the_new_schedules(seed: int) -> None:
     """Old workers also restart in the middle of the deploy, with their old settings."""
     old = {"kept": "shop.kept", "changed": "shop.before", "removed": "shop.removed"}

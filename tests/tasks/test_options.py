@@ -12,6 +12,7 @@ import palm
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
+from tests.support.examples import seeds
 from tests.tasks.steps import BROKEN, SPANS, Steps, on_table, started
 
 
@@ -175,7 +176,7 @@ def test_tasks_are_filtered_grouped_and_cancelled_in_bulk(sim: Simulation) -> No
     assert len(client.tasks("running")) == 1 and on_table(client, TaskTable.cancel_all) == 2
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+@pytest.mark.parametrize("seed", seeds(30))
 def test_options_hold_under_crashes_of_workers_and_of_the_journal(seed: int) -> None:
     random = Random(seed)
     with simulate(Steps, name="steps", instances=2, seed=seed) as sim:
