@@ -9,7 +9,8 @@ const [RESULT, FAILED, NONE, SEVERAL, EXPIRED] = [0, 1, 2, 3, 4];
 const EMPTY = new Uint8Array();
 /** For an instance of release 0.4.0 or earlier, a larger result and all later ones are sent only with the call's outcome. */
 const MAX_STREAMED_BYTES = 64 << 10;
-const WITH_LARGE_STREAMED_RESULTS = 2;
+/** The first revision of the protocol in which a streamed result can be large or name a branch. */
+const WITH_ANY_STREAMED_RESULT = 2;
 
 /** A result of a SourceServer for one branch of the route. */
 export class Output {
@@ -126,9 +127,10 @@ async function collect(results, encoding, { worker, work, first }, mayStream) {
     if (hasBranches) {
       encoded.bytes(2, encodeResult(result.branch));
     }
-    isStreaming &&= !hasBranches && (data.length <= MAX_STREAMED_BYTES || worker.settings.revision >= WITH_LARGE_STREAMED_RESULTS);
+    isStreaming &&= worker.settings.revision >= WITH_ANY_STREAMED_RESULT || (!hasBranches && data.length <= MAX_STREAMED_BYTES);
     if (isStreaming) {
-      await worker.sendResult(new Writer().bytes(1, work.reference(first.index)).number(2, count).bytes(3, data));
+      const yielded = new Writer().bytes(1, work.reference(first.index)).number(2, count).bytes(3, data);
+      await worker.sendResult(hasBranches ? yielded.bytes(4, encodeResult(result.branch)) : yielded);
     }
     size += data.length;
     if (++count > worker.settings.maxResults || size > worker.settings.maxResultsBytes) {

@@ -64,7 +64,7 @@ class Parent(Protocol):
         """
         ...
 
-    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes | tuple[str, bytes]) -> None:
         """Called when the function has yielded a result for this message and is still running.
 
         `index` counts the message's results from 0. This callback is used only if `header` asks for results to be

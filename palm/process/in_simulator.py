@@ -153,7 +153,7 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
 
 def _run_until_finished(
     server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
-) -> Generator[bytes, None, Any]:
+) -> Generator[bytes | tuple[str, bytes], None, Any]:
     """Handle the worker process's requests and log lines until a call ends. If the user's function streams its results,
     this generator yields each result. Otherwise, this generator returns the results when the call ends.
     """

@@ -241,7 +241,8 @@ def _decode_message(body: bytes) -> WorkerMessage:
             return _decode_request(message.ask)
         case "yielded":
             yielded = message.yielded
-            return Yielded(MessageRef(yielded.message.work, yielded.message.index), yielded.index, yielded.result)
+            result = (yielded.output, yielded.result) if yielded.HasField("output") else yielded.result
+            return Yielded(MessageRef(yielded.message.work, yielded.message.index), yielded.index, result)
         case "finished":
             return Finished(
                 message.finished.work, decode_outcomes(bytearray(), message.finished.ended), message.finished.took_ns

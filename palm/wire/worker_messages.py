@@ -127,7 +127,8 @@ class Yielded(NamedTuple):
 
     message: MessageRef
     result_index: int
-    result: bytes
+    result: bytes | tuple[str, bytes]
+    """A payload, or a pair of an output name and a payload."""
 
 
 class Finished(NamedTuple):

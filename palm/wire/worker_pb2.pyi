@@ -195,14 +195,16 @@ class MessageRef(_message.Message):
     def __init__(self, work: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class Yielded(_message.Message):
-    __slots__ = ("message", "index", "result")
+    __slots__ = ("message", "index", "result", "output")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    OUTPUT_FIELD_NUMBER: _ClassVar[int]
     message: MessageRef
     index: int
     result: bytes
-    def __init__(self, message: _Optional[_Union[MessageRef, _Mapping]] = ..., index: _Optional[int] = ..., result: _Optional[bytes] = ...) -> None: ...
+    output: str
+    def __init__(self, message: _Optional[_Union[MessageRef, _Mapping]] = ..., index: _Optional[int] = ..., result: _Optional[bytes] = ..., output: _Optional[str] = ...) -> None: ...
 
 class Finished(_message.Message):
     __slots__ = ("work", "ended", "took_ns")

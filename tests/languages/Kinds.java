@@ -12,6 +12,7 @@ import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 
 /** A server of each special kind. The argument selects one, as in {@code java Kinds total}. */
 public class Kinds {
@@ -53,6 +54,16 @@ public class Kinds {
         @PalmFunction(outputs = {"left", "right"})
         public List<Output> sides(byte[] message) {
             return List.of(new Output("left", message), new Output("right", message));
+        }
+
+        @PalmFunction
+        public Stream<Output> breaks(byte[] message) {
+            return Stream.of("right", "").map(branch -> {
+                if (branch.isEmpty()) {
+                    throw new IllegalArgumentException("no more");
+                }
+                return new Output(branch, message);
+            });
         }
     }
 

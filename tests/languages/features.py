@@ -81,6 +81,14 @@ def concurrent_calls_can_hold_a_lock_during_a_request(client: Client) -> None:
     assert sorted(client.map([b""] * 8, "odd.locked", returns=int)) == list(range(1, 9))
 
 
+def branch_gets_its_results_before_an_error(client: Client) -> None:
+    """This check needs the server `fork` too."""
+    results = client.stream(["fork.breaks", {"left": ["odd.echo"], "right": ["odd.words"]}], b"two boats")
+    assert [next(results), next(results)] == [b"two", b"boats"]
+    with pytest.raises(HandlerFailed, match="no more"):
+        next(results)
+
+
 IN_EVERY_LANGUAGE = (
     atomic_operations_write_only_if_their_condition_holds,
     keys_and_sessions_expire,

@@ -27,6 +27,10 @@ const servers = {
   fork: [
     {
       sides: { outputs: ["left", "right"], run: (message) => [new Output("left", message), new Output("right", message)] },
+      *breaks(message) {
+        yield new Output("right", message);
+        throw new RangeError("no more");
+      },
     },
     { kind: "SourceServer" },
   ],

@@ -37,6 +37,11 @@ class Fork(SourceServer):
         yield "left", message
         yield "right", message
 
+    @palm.function(process=True)
+    def breaks(self, message):
+        yield "right", message
+        raise ValueError("no more")
+
 
 class Meet(SinkServer):
     join = "zip"

@@ -228,6 +228,7 @@ def test_route_can_branch_join_and_reduce(client: Client, language: Language) ->
     error, result = sorted(client.submit(job), key=lambda one: isinstance(one, bytes))
     assert result == b"|".join(messages)
     assert isinstance(error, HandlerFailed) and (error.kind, error.text) == (language.raised, "it cannot be added")
+    features.branch_gets_its_results_before_an_error(client)
 
 
 def test_retry_and_timeout_options_apply(client: Client) -> None:

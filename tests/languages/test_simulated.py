@@ -87,6 +87,7 @@ def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[s
         error, *results = sorted(client.submit(job), key=lambda one: isinstance(one, bytes))
         assert sorted(map(bytes, results)) == [b" +-", b"two boats+two+boats|tar+tar"]
         assert isinstance(error, HandlerFailed) and error.text == "it cannot be added"
+        features.branch_gets_its_results_before_an_error(client)
 
 
 @pytest.mark.parametrize("programs", ["node"], indirect=True)

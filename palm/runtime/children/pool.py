@@ -408,7 +408,7 @@ class _PooledChild:
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         self._pool.on_begin(header, sequence, attempt)
 
-    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes | tuple[str, bytes]) -> None:
         message = header.job, sequence
         if index == 0:
             self._end_streams([message] if self.calls else list(self._streams))

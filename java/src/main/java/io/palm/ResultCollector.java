@@ -50,12 +50,14 @@ final class ResultCollector implements Consumer<Object> {
         hasBranches = result instanceof Output;
         byte[] encoded = result instanceof Output output ? output.result() : PayloadType.encode(result);
         results.bytes(1, encoded);
-        if (result instanceof Output output) {
-            results.bytes(2, output.branch().getBytes(StandardCharsets.UTF_8));
+        byte[] branch = result instanceof Output output ? output.branch().getBytes(StandardCharsets.UTF_8) : null;
+        if (hasBranches) {
+            results.bytes(2, branch);
         }
-        isStreaming &= !hasBranches && (encoded.length <= MAX_STREAMED_BYTES || worker.settings().revision() >= Settings.WITH_LARGE_STREAMED_RESULTS);
+        isStreaming &= worker.settings().revision() >= Settings.WITH_ANY_STREAMED_RESULT || (!hasBranches && encoded.length <= MAX_STREAMED_BYTES);
         if (isStreaming) {
-            worker.connection.send(InstanceConnection.YIELDED, new Writer().message(1, work.reference()).number(2, count).bytes(3, encoded));
+            Writer yielded = new Writer().message(1, work.reference()).number(2, count).bytes(3, encoded);
+            worker.connection.send(InstanceConnection.YIELDED, hasBranches ? yielded.bytes(4, branch) : yielded);
         }
         bytes += encoded.length;
         if (++count > worker.settings().maxResults() || bytes > worker.settings().maxResultsBytes()) {

@@ -7,7 +7,8 @@ import java.nio.file.Path;
 record Settings(Path db, long revision, long maxResults, long maxResultsBytes) {
     /** The first revision of the protocol with maxBackoff, rate and the delay of a {@link Retry}. */
     static final int WITH_RETRY_OPTIONS = 2;
-    static final int WITH_LARGE_STREAMED_RESULTS = 2;
+    /** The first revision in which a streamed result can be large or name a branch. */
+    static final int WITH_ANY_STREAMED_RESULT = 2;
 
     static Settings read(Reader reader) {
         Path db = null;
