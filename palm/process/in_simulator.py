@@ -82,7 +82,7 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
     name = plain.__name__
     concurrent = options_of(plain).shares_process
 
-    def call(server: Any, payloads: tuple[Any, ...]) -> Generator[bytes, None, Any]:
+    def call(server: Any, payloads: tuple[Any, ...]) -> Generator[object, None, Any]:
         context = current_environment()
         assert context is not None and isinstance(context.process, Host), "it runs in a simulated process"
         try:
@@ -111,7 +111,7 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
     return run
 
 
-def _prepend(first: bytes, rest: Generator[bytes, None, Any]) -> Iterator[bytes]:
+def _prepend(first: object, rest: Generator[object, None, Any]) -> Iterator[object]:
     with closing(rest):
         yield first
         yield from rest
@@ -153,7 +153,7 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
 
 def _run_until_finished(
     server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
-) -> Generator[bytes | tuple[str, bytes], None, Any]:
+) -> Generator[object, None, Any]:
     """Handle the worker process's requests and log lines until a call ends. If the user's function streams its results,
     this generator yields each result. Otherwise, this generator returns the results when the call ends.
     """
