@@ -7,75 +7,69 @@ results can be joined into one payload without being decoded.
 from __future__ import annotations
 
 from itertools import chain, repeat
-from typing import Any, Iterable, Iterator, Sequence
+from typing import Any, Sequence
 
 from google.protobuf.message import DecodeError
 
-from palm.core.reduction.folding import MAX_KEYS, FoldEntry, PartialResult, Table, TableCodec
+from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
+from palm.core.reduction.tables import Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold, KeyIdentities
 
 
 def encode_table(table: Table) -> bytes:
-    failed = [entry for entry in table if entry.failed]
-    succeeded = [entry for entry in table if not entry.failed] if failed else table
+    failed = Table()
+    if any(table.failed):
+        failed = table.select([index for index, has_failed in enumerate(table.failed) if has_failed])
+        table = table.select([index for index, has_failed in enumerate(table.failed) if not has_failed])
     return Fold(
-        key=[entry.key for entry in succeeded],
-        value=[entry.value for entry in succeeded],
-        first=[entry.first for entry in succeeded],
-        failed_key=[entry.key for entry in failed],
-        failure=[entry.value for entry in failed],
-        failed_first=[entry.first for entry in failed],
-        identities=_encode_identities([entry.identity for entry in succeeded]),
-        failed_identities=_encode_identities([entry.identity for entry in failed]),
+        key=table.keys,
+        value=table.values,
+        first=table.firsts,
+        failed_key=failed.keys,
+        failure=failed.values,
+        failed_first=failed.firsts,
+        identities=_encode_identities(table.identities),
+        failed_identities=_encode_identities(failed.identities),
     ).SerializeToString()
 
 
 def encode_partial(partial: PartialResult) -> bytes:
-    """Encode a partial result as a table, without creating its entries."""
+    keys: list[Any] = list(partial.values)
+    values, failed, identities = list(partial.values.values()), [False] * len(keys), [""] * len(keys)
     if partial.failed:
-        return encode_table(list(_entries_of(partial)))
-    keys: Iterable[Any] = partial.values
-    identities: Sequence[str] = [""] * len(partial.values)
+        values = list(map(partial.failed.get, keys, values))
+        failed = [key in partial.failed for key in keys]
     if set(map(type, keys)) - {bytes}:
-        keys, identities = zip(*map(encoding_and_identity, keys), strict=True)
-    fold = Fold(
-        key=keys, value=partial.values.values(), first=partial.firsts, identities=_encode_identities(identities)
-    )
-    return fold.SerializeToString()
+        keys, identities = map(list, zip(*map(encoding_and_identity, keys), strict=True))
+    return encode_table(Table(keys, values, partial.firsts, failed, identities))
 
 
-def _entries_of(partial: PartialResult) -> Iterator[FoldEntry]:
-    for (key, value), first in zip(partial.values.items(), partial.firsts, strict=True):
-        encoding, identity = encoding_and_identity(key)
-        yield FoldEntry(encoding, partial.failed.get(key, value), first, key in partial.failed, identity)
+def _encode_identities(identities: list[str] | None) -> list[KeyIdentities]:
+    return [KeyIdentities(count=len(identities), identity=identities if any(identities) else ())] if identities else []
 
 
-def _encode_identities(identities: Sequence[Any]) -> list[KeyIdentities]:
-    if not identities or identities[0] is None:
-        return []
-    return [KeyIdentities(count=len(identities), identity=identities if any(identities) else ())]
-
-
-def decode_tables(raw: bytes) -> list[FoldEntry]:
-    """Decode one or more concatenated partial results into a list of entries, with the entries of failed keys last.
-    Raises `BadFrame` if the data is malformed.
+def decode_tables(raw: bytes) -> Table:
+    """Decode one or more concatenated partial results, with the entries of failed keys last. Raises `BadFrame` if the
+    data is malformed.
     """
     fold = _parse_table(raw)
-    identities = _decode_identities(fold)
-    entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:], repeat(False), identities))
-    entries += map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True), identities)
-    return entries
+    failed = [False] * len(fold.key) + [True] * len(fold.failed_key)
+    table = Table(fold.key[:], fold.value[:], fold.first[:], failed, _decode_identities(fold))
+    table.keys += fold.failed_key
+    table.values += fold.failure
+    table.firsts += fold.failed_first
+    return table
 
 
-def _decode_identities(fold: Fold) -> Iterator[str | None]:
+def _decode_identities(fold: Fold) -> list[str] | None:
     """Return the identities of all keys, with those of failed keys last."""
     tables = [*fold.identities, *fold.failed_identities]
     if sum(table.count for table in tables) != len(fold.key) + len(fold.failed_key):
-        return repeat(None)
-    return chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables)
+        return None
+    return list(chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables))
 
 
 TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)

@@ -14,7 +14,6 @@ from palm.core.delivery.parts import divide
 from palm.core.message import Batch, Header, JobId, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.fold_rounds import FAN_IN, ListFolds, TreeFold
 from palm.core.reduction.folding import (
-    FoldEntry,
     Folding,
     PartsJoin,
     Span,
@@ -25,6 +24,7 @@ from palm.core.reduction.folding import (
     expand_spans,
     fold_tables,
 )
+from palm.core.reduction.tables import FoldEntry, Table
 from palm.core.route import parse_route
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_parts, encode_table
 from tests.support.examples import scaled
@@ -47,7 +47,7 @@ def folding(every: int = 0, limit_bytes: int = 1 << 20) -> Folding:
 
 
 def table_of(partial) -> list[FoldEntry]:
-    return decode_tables(encode_partial(partial))
+    return list(decode_tables(encode_partial(partial)))
 
 
 def spans(of: Folding) -> list[tuple[int, int]]:
@@ -121,6 +121,7 @@ def add_message(made: Folding, sequence: int, parts: list[bytes]) -> None:
 @given(st.lists(st.tuples(st.sampled_from([1, 1, 1, "7", None]), st.booleans()), min_size=1, max_size=12))
 @example([("7", False), (1, False), ("7", False)])
 @example([(1, False), ("7", False), (1, False)])
+@example([(1, False), (1, True), ("7", False), (1, True)])
 def test_key_fails_exactly_if_a_local_reduce_would_raise(messages: list[tuple[object, bool]]) -> None:
     """Wherever the batches begin, no message fails, no call is repeated, and each call combines adjacent values."""
 
@@ -135,7 +136,7 @@ def test_key_fails_exactly_if_a_local_reduce_would_raise(messages: list[tuple[ob
         if is_first or not batches:
             batches.append(Folding(user_code(add), every=0, limit_bytes=1 << 20))
         add_message(batches[-1], sequence, [bytes([sequence])])
-    [entry] = fold_tables([entry for batch in batches for entry in table_of(*batch.partials)], add, failed)
+    [entry] = fold_tables(decode_tables(b"".join(encode_partial(*batch.partials) for batch in batches)), add, failed)
     assert len(set(calls)) == len(calls) and all(one[-1] + 1 == other[0] for one, other in calls)
     try:
         reduce(operator.add, [amount for amount, _ in messages])
@@ -181,7 +182,8 @@ def test_key_that_fails_in_a_round_stays_failed_without_affecting_others() -> No
     """Later values for that key are ignored."""
     one = [FoldEntry(b"a", b"1", 4), FoldEntry(b"b", b"2", 1), FoldEntry(b"a", b"!", 3)]
     table = [*one, FoldEntry(b"a", b"5", 9), FoldEntry(b"b", b"6", 5)]
-    assert fold_tables(table, joined, failed) == [FoldEntry(b"a", b"cannot fold a", 3, True), FoldEntry(b"b", b"26", 1)]
+    merged = fold_tables(Table.of(table), joined, failed)
+    assert list(merged) == [FoldEntry(b"a", b"cannot fold a", 3, True), FoldEntry(b"b", b"26", 1)]
 
 
 def test_partial_result_is_sent_once_and_expanded_by_the_leader() -> None:

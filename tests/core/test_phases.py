@@ -22,7 +22,8 @@ from palm.core.event import (
     SourceEnded,
 )
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
-from palm.core.reduction.folding import FoldEntry, Span
+from palm.core.reduction.folding import Span
+from palm.core.reduction.tables import FoldEntry, Table
 from palm.core.route import parse_route
 from palm.core.scheduling.send_window import REJECTION_BACKOFF
 from palm.testing.harness import NS, Harness, Item
@@ -49,7 +50,7 @@ class Reducing(Client):
 
     def fold(self, first: int, *values: bytes, count: int = 2) -> None:
         """Deliver a table with these values that covers `count` messages."""
-        table = encode_table([FoldEntry(b"%d" % place, value, first) for place, value in enumerate(values)])
+        table = encode_table(Table.of([FoldEntry(b"%d" % place, value, first) for place, value in enumerate(values)]))
         self.outcome(1, Span(first, count), table, Status.FOLDED)
 
     def outcome(self, number: int, item: int, payload: Payload, status: int) -> None:
@@ -109,7 +110,7 @@ def test_result_rejected_by_the_next_stage_is_resent_after_a_backoff() -> None:
 def test_key_that_fails_to_fold_does_not_affect_other_keys() -> None:
     """One message of the group counts as failed."""
     client = Reducing()
-    table = encode_table([FoldEntry(b"bad", b"why", 0, failed=True), FoldEntry(b"good", b"x", 0)])
+    table = encode_table(Table.of([FoldEntry(b"bad", b"why", 0, failed=True), FoldEntry(b"good", b"x", 0)]))
     client.outcome(1, Span(0, 2), table, Status.FOLDED)
     assert [(item.payload, item.status) for item in client.delivered()] == [(b"why", Status.FAILED)]
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x"]
@@ -160,11 +161,11 @@ def test_message_that_fails_between_two_reductions_ends_once() -> None:
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     client.outcome(behind, 0, Failure("HANDLER_RAISED", "ValueError", "x"), Status.FAILED)
     assert client.of(Settled) == []
-    client.outcome(behind, Span(1, 1), encode_table([FoldEntry(b"", b"Y", 1)]), Status.FOLDED)
+    client.outcome(behind, Span(1, 1), encode_table(Table.of([FoldEntry(b"", b"Y", 1)])), Status.FOLDED)
     assert [effect.payloads for effect in client.of(Deliver)][1:] == [[b"Y"]]
     assert client.of(Settled) == [Settled(1, 1, Status.FAILED), Settled(1, 1, Status.OK)]
     client.fold(2, b"z", b"w")
-    client.outcome(behind, Span(2, 2), encode_table([FoldEntry(b"", b"why", 2, failed=True)]), Status.FOLDED)
+    client.outcome(behind, Span(2, 2), encode_table(Table.of([FoldEntry(b"", b"why", 2, failed=True)])), Status.FOLDED)
     assert client.of(Settled)[2:] == [Settled(1, 1, Status.FAILED), Settled(1, 1, Status.OK)]
 
 
@@ -240,7 +241,9 @@ def test_results_waiting_for_the_next_stage_count_against_the_window() -> None:
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     for sequence in (0, 2, 4, 6):
         assert client.demanded() == 4
-        client.outcome(behind, Span(sequence, 1), encode_table([FoldEntry(b"", b"Y", sequence)]), Status.FOLDED)
+        client.outcome(
+            behind, Span(sequence, 1), encode_table(Table.of([FoldEntry(b"", b"Y", sequence)])), Status.FOLDED
+        )
     assert client.demanded() == 5
 
 

@@ -14,7 +14,7 @@ from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import traits_of
 from palm.core.message import Batch, Failure, Header, JobId, Payload, PayloadForm, Peer, Status
-from palm.core.reduction.folding import FoldEntry
+from palm.core.reduction.tables import FoldEntry, Table
 from palm.core.route import parse_route
 from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
@@ -231,7 +231,7 @@ def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]
     first = [FoldEntry(b"a", b"a5", 5), FoldEntry(b"b", b"b5", 5), FoldEntry(b"c", b"c6", 6), FoldEntry(b"d", b"d", 7)]
     second = [FoldEntry(b"a", b"a2", 2), FoldEntry(b"b", b"b!", 2), FoldEntry(b"c", bad, 3, True)]
     outcomes = Scene(kind).outcomes(
-        {0: encode_table(first) + encode_table(second), 8: b"\xff"}, form=PayloadForm.TABLES
+        {0: encode_table(Table.of(first)) + encode_table(Table.of(second)), 8: b"\xff"}, form=PayloadForm.TABLES
     )
     assert outcomes == {
         0: {b"a": (b"a5a2", 2), b"b": "key b'b': not that", b"c": "long ago", b"d": (b"d", 7)},
@@ -245,7 +245,7 @@ def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkey
     monkeypatch.setattr("palm.runtime.user_code.queues.fold.MAX_KEYS", 2)
     monkeypatch.setattr("palm.runtime.user_code.queues.fold.PAYLOAD_CEILING_BYTES", Joins.max_payload_bytes)
     scene, most = Scene(kind), Joins.max_payload_bytes
-    fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
+    fits = b"a" * (most + 150 - len(encode_table(Table.of([FoldEntry(b"a", b"a" * 150, 1)]))))
     assert isinstance(scene.outcomes({1: fits})[1], dict)
     expected = (
         "both: function 'both' of server 'one' produced a table of {} bytes and {} keys, over the limits of 2000 and 2"
@@ -254,10 +254,10 @@ def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkey
     assert scene.outcomes({1: fits + b"a"}) == {1: expected.format(most + 1, 1)}
     entries = [FoldEntry(b"a", fits, 1), FoldEntry(b"b", b"", 1), FoldEntry(b"c", b"", 1)]
     for those, has_room in ((entries[:1], True), (entries[:2], False), (entries[1:], True), ([*entries[1:]] * 2, True)):
-        table = encode_table(those)
+        table = encode_table(Table.of(those))
         [end] = scene.outcomes({1: table}, form=PayloadForm.TABLES).values()
         assert isinstance(end, dict) if has_room else end == expected.format(len(table), len(those))
-    few = encode_table([FoldEntry(key, b"", 1) for key in (b"a", b"b", b"c")])
+    few = encode_table(Table.of([FoldEntry(key, b"", 1) for key in (b"a", b"b", b"c")]))
     assert scene.outcomes({1: few}, form=PayloadForm.TABLES) == {1: expected.format(len(few), 3)}
     if kind is Joins:  # otherwise they are not combined
         assert all("produced a table of" in str(end) for end in scene.outcomes({1: b"a", 2: fits}).values())
@@ -294,7 +294,7 @@ def test_call_that_kills_its_child_fails_its_key() -> None:
     scene, expected = Scene(JoinsInChild), "3 child processes died while they had this message"
     outcomes = scene.outcomes({0: b"a", 1: b"a die", 2: b"a"})
     assert f"key b'a': {expected}" in str(outcomes.pop(0)) and outcomes == {1: Status.ABSORBED, 2: Status.ABSORBED}
-    tables = encode_table([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)])
+    tables = encode_table(Table.of([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)]))
     [table] = scene.outcomes({0: tables}, form=PayloadForm.TABLES).values()
     assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {expected}")
 
@@ -310,7 +310,7 @@ def test_batches_that_wait_together_share_a_table() -> None:
     scene.outcomes({9: b"a9"}, job=JOB._replace(number=2), expires=5 * NANOSECONDS)
     assert [sorted(event.sequences) for event in scene.finished] == [[0, 1], [2, 3, 4], [5], [7], [8], [9]]
     tables = [
-        (item.sequences, decode_tables(payload)[0].value)
+        (item.sequences, decode_tables(payload).values[0])
         for event in scene.finished
         for item, payload, status in zip(event.sequences, event.payloads, event.statuses, strict=True)
         if status == Status.FOLDED

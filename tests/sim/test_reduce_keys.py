@@ -15,7 +15,8 @@ import palm
 from palm import ReduceServer
 from palm.core.client import reduction_merge
 from palm.core.client.reduction_merge import TableMerge
-from palm.core.reduction.folding import FoldEntry, fold_tables
+from palm.core.reduction.folding import fold_tables
+from palm.core.reduction.tables import FoldEntry, Table
 from palm.core.route import parse_route
 from palm.payloads.codecs import codec_of
 from palm.payloads.keys import encode_key
@@ -106,10 +107,10 @@ def test_tables_of_an_older_release_are_merged_by_the_bytes_of_their_keys(monkey
         return encode_table(fold_tables(decode_tables(b"".join(tables)), bytes.__add__, None))
 
     old = Fold(key=[b"a"], value=[b"1"], first=[1]).SerializeToString()
-    before, after = (encode_table([FoldEntry(b"a", b"%d" % first, first, identity="'a")]) for first in (0, 2))
+    before, after = (encode_table(Table.of([FoldEntry(b"a", b"%d" % first, first, identity="'a")])) for first in (0, 2))
     assert Fold.FromString(before).key == [b"a"]
-    assert decode_tables(merged(merged(before, old), after)) == [FoldEntry(b"a", b"012", 0, identity=None)]
+    assert list(decode_tables(merged(merged(before, old), after))) == [FoldEntry(b"a", b"012", 0, identity=None)]
     monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", len(before + old + after) - 1)
     monkeypatch.setattr(reduction_merge, "ENTRY_OVERHEAD_BYTES", 0)
     [request] = TableMerge([before, old, after], TABLE_CODEC, parse_route("keys.join")[0]).requests()
-    assert decode_tables(merged(request)) == [FoldEntry(b"a", b"012", 0, identity=None)]
+    assert list(decode_tables(merged(request))) == [FoldEntry(b"a", b"012", 0, identity=None)]

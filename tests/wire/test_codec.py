@@ -37,7 +37,6 @@ from palm.wire.codec import (
 )
 from palm.wire.control import encode_control
 from palm.wire.failure import TEXT_BYTES, TRACEBACK_BYTES, decode_failure, encode_failure
-from palm.wire.fold import encode_table
 from palm.wire.fragments import PART_BYTES
 from palm.wire.frame import Body, unpack
 from palm.wire.palm_pb2 import Table
@@ -158,7 +157,7 @@ def test_encoding_large_payloads_scans_the_batch_a_bounded_number_of_times() -> 
 
 def test_folded_messages_per_frame_stay_within_the_last_release_limit() -> None:
     """A frame with folded messages holds 128 items instead of 2,048."""
-    folded = Batch(HEADER, 0, [Span(index, 1) for index in range(100, 400)], [encode_table([])] * 300)
+    folded = Batch(HEADER, 0, [Span(index, 1) for index in range(100, 400)], [b""] * 300)
     folded.statuses = [Status.FOLDED] * 300
     frames = encoded([plain(*[b"x"] * 100), folded])
     assert [sum(map(len, decoded([frame]))) for frame in frames] == [128, 128, 128, 16]

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from operator import attrgetter
-from typing import Iterable, NamedTuple
+from typing import NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
 from palm.core.client.reduction_merge import TableMerge
 from palm.core.message import Status
-from palm.core.reduction.folding import FoldEntry
 
 DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
@@ -116,10 +114,3 @@ class Phase:
         if status not in DELIVERED:
             progress.failure_statuses.append(status)
         return progress if not progress.pending else None
-
-
-def in_order(table: Iterable[FoldEntry]) -> list[FoldEntry]:
-    """Sort the entries of a reduction's result into delivery order. Entries are ordered by the first input message in
-    which their key appeared, and ties are ordered by key.
-    """
-    return sorted(table, key=attrgetter("first", "key"))

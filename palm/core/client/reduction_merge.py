@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure
-from palm.core.reduction.folding import FoldEntry, TableCodec
+from palm.core.reduction.tables import FoldEntry, Table, TableCodec
 from palm.core.route import Stage
 
 REQUEST_BYTES = 8 * 1024 * 1024
@@ -51,11 +51,8 @@ class TableMerge:
         if sum(map(len, tables)) <= REQUEST_BYTES:
             self._targets = {0: None} if tables else {}
             return [b"".join(tables)] if tables else []
-        decoded = [entry for table in tables for entry in self._codec.decode(table)]
-        if any(entry.identity is None for entry in decoded):  # as if the tables had been concatenated
-            decoded = [replace(entry, identity=None) for entry in decoded]
         by_key: dict[bytes | str, list[FoldEntry]] = {}
-        for entry in decoded:
+        for entry in Table.concatenate(map(self._codec.decode, tables)):
             by_key.setdefault(entry.group, []).append(entry)
         merged: list[list[FoldEntry]] = []
         small: list[list[FoldEntry]] = []
@@ -91,7 +88,7 @@ class TableMerge:
         fit in a single request. Each step of pairwise merging halves the number of values.
         """
         for start in range(0, len(entries), 2):
-            table = self._codec.encode(entries[start : start + 2])
+            table = self._codec.encode(Table.of(entries[start : start + 2]))
             if start + 1 < len(entries):
                 self._targets[len(requests)] = len(self._unmerged)
                 requests.append(table)
@@ -110,7 +107,7 @@ class TableMerge:
                 room = REQUEST_BYTES
             tables[-1] += entries
             room -= size
-        return [self._codec.encode(table) for table in tables]
+        return [self._codec.encode(Table.of(table)) for table in tables]
 
     def _too_large(self, entries: list[FoldEntry]) -> FoldEntry:
         key = entries[0].key

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import compress, count, islice
 from typing import Any, Callable, NamedTuple, Sequence
-
-import msgspec
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinResult, Zip
@@ -22,6 +20,7 @@ from palm.core.delivery.parts import PartGroup, sequences_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 from palm.core.reduction.keys import Key
+from palm.core.reduction.tables import Table
 
 MAX_SPAN = 4_096
 """Maximum number of consecutive messages that are combined into one partial result. This maximum equals the number of
@@ -61,40 +60,6 @@ class Span(int):
     @property
     def sequences(self) -> range:
         return range(int(self), int(self) + self.count)
-
-
-class FoldEntry(msgspec.Struct, frozen=True, gc=False):
-    """The reduced value for one key or, if `failed` is set, the encoded error from the reduce function.
-
-    This class is a msgspec struct that is excluded from garbage collection. A million entries can arrive at once, and
-    scanning them all would make garbage collection slow.
-    """
-
-    key: bytes
-    value: bytes
-    first: int
-    """The sequence number of the first message with this key."""
-    failed: bool = False
-    identity: str | None = ""
-    """The key's identity (see `palm.core.reduction.keys`), or None if an older release has handled the table."""
-
-    @property
-    def group(self) -> bytes | str:
-        """A value that is equal for the entries that must be merged."""
-        return self.identity or self.key
-
-
-Table = Sequence[FoldEntry]
-
-
-class TableCodec(NamedTuple):
-    """Functions that encode and decode partial results. The encoding functions are passed in as arguments because
-    `palm.core` may not import `palm.wire`.
-    """
-
-    encode: Callable[[Table], bytes]
-    decode: Callable[[bytes], list[FoldEntry]]
-    encode_failure: Callable[[Failure], bytes]
 
 
 class UserCodeError(Exception):
@@ -261,33 +226,34 @@ class Folding:
         return errors
 
 
-def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
+def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
     """Merge several partial results into one table. `tables` holds the entries of all the partial results, concatenated
-    in order.
+    in order, and is modified.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
     encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
     """
-    folded: dict[bytes | str, FoldEntry] = {}
-    for entry in tables:
-        group = entry.identity or entry.key  # as `entry.group`, without a call for each entry
-        before = folded.get(group)
-        if before is None:
-            folded[group] = entry
+    keys, values, firsts, has_failed = tables.keys, tables.values, tables.firsts, tables.failed
+    earliest: dict[bytes | str, int] = {}
+    targets = list(map(earliest.setdefault, tables.groups(), count()))
+    # Failures come first, because the values on both sides of a failed entry are not adjacent.
+    for index in compress(count(), has_failed):
+        if not has_failed[target := targets[index]]:
+            values[target], has_failed[target] = values[index], True
+    for index, target in enumerate(targets):
+        if index == target:
             continue
-        value, has_failed = before.value, before.failed
-        if entry.failed and not has_failed:
-            value, has_failed = entry.value, True
+        if firsts[index] < firsts[target]:
+            firsts[target] = firsts[index]
+        if has_failed[target]:
+            continue
         try:
-            if not has_failed:
-                value = function(value, entry.value)
+            values[target] = function(values[target], values[index])
         except KeyboardInterrupt:  # as in `Folding._add_to`
             raise
         except BaseException as error:  # as in `Folding._add_to`
-            value, has_failed = failed(UserCodeError(before.key, error), before.key), True
-        first = before.first if before.first < entry.first else entry.first
-        folded[group] = FoldEntry(before.key, value, first, has_failed, before.identity)
-    return list(folded.values())
+            values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
+    return tables.select(list(earliest.values()))
 
 
 class PartsJoin(Zip):

@@ -16,8 +16,9 @@ from msgspec.structs import replace
 from palm.core.effect import Invoke
 from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, select_items
 from palm.core.reduction.fold_rounds import ListFolds, Row, TreeFold
-from palm.core.reduction.folding import FoldEntry, PartialResult
+from palm.core.reduction.folding import PartialResult
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
+from palm.core.reduction.tables import FoldEntry, Table
 from palm.errors import BadFrame
 from palm.payloads.keys import unpack_key
 from palm.runtime.children.queue import ChildQueue
@@ -94,7 +95,7 @@ class FoldInChildren(RunningFold):
         """Reduce the messages, and store their outcomes in `_item_outcomes` and the partial results in `_partials`."""
         batch = self.effect.batch
         parts: dict[int, list[bytes]] = {}
-        tables: dict[int, list[FoldEntry]] = {}
+        tables: dict[int, Table] = {}
         for position, index in enumerate(self.order):
             payload = batch.payloads[index]
             assert isinstance(payload, bytes), "failures never get here"
@@ -155,7 +156,7 @@ class FoldInChildren(RunningFold):
     def _key_failed(self, position: int, key: Key, reason: Any) -> bytes:
         return self._fail_key(self.order[position], key, reason.evidence if isinstance(reason, Lost) else reason)
 
-    def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
+    def _fold_tables(self, tables: dict[int, Table]) -> Steps:
         """Combine messages that hold per-key partial results. If the values for one key cannot be combined, the failure
         affects only that key's result.
         """
@@ -180,7 +181,7 @@ class FoldInChildren(RunningFold):
             is_bad = key in failed
             by_position[key[0]].append(replace(entry, value=failed[key] if is_bad else folded[key], failed=is_bad))
         for position, table in by_position.items():
-            self._item_outcomes[position] = self._encode_table(table, self.attempt(self.order[position]))
+            self._item_outcomes[position] = self._encode_table(Table.of(table), self.attempt(self.order[position]))
 
     def _fold_rows(self, rows: Sequence[Row]) -> Generator[Calls, list[Any], list[Any]]:
         """Call the user's reduce function once for each row of values. Each outcome is the result as bytes, a `Failure`

@@ -25,12 +25,12 @@ from palm.core.reduction.folding import (
     Folding,
     PartialResult,
     Span,
-    Table,
     UserCode,
     UserCodeError,
     fold_tables,
 )
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
+from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
@@ -165,11 +165,11 @@ class RunningFold(Invocation, ABC):
         self._key_failures[index] = failure
         return encode_failure(failure._replace(text=f"key {encoding_and_identity(key)[0]!r:.200}: {failure.text}"))
 
-    def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
-        table = encode_table(entries)
-        if len(table) > PAYLOAD_CEILING_BYTES or len(entries) > MAX_KEYS:
-            return self._too_large(len(table), len(entries), attempt)
-        return table
+    def _encode_table(self, table: Table, attempt: int) -> bytes | Failure:
+        encoded = encode_table(table)
+        if len(encoded) > PAYLOAD_CEILING_BYTES or len(table.keys) > MAX_KEYS:
+            return self._too_large(len(encoded), len(table.keys), attempt)
+        return encoded
 
     def _too_large(self, size_bytes: int, keys: int, attempt: int = 1) -> Failure:
         text = (

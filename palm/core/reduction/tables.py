@@ -1,0 +1,109 @@
+"""Tables, the form in which a reduction's partial results travel and are merged.
+
+A table can have a million keys, and its job waits while it is merged and sorted. It is therefore stored by column, as
+on the wire, so that most steps are loops in C.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby, repeat
+from typing import NamedTuple
+
+import msgspec
+
+from palm.core.message import Failure
+
+
+class FoldEntry(msgspec.Struct, frozen=True, gc=False):
+    """One row of a `Table`. Entries are excluded from garbage collection, which a million of them would slow down."""
+
+    key: bytes
+    value: bytes
+    first: int
+    failed: bool = False
+    identity: str | None = ""
+
+    @property
+    def group(self) -> bytes | str:
+        """A value that is equal for the entries that must be merged."""
+        return self.identity or self.key
+
+
+@dataclass(slots=True)
+class Table:
+    """The entries of a partial result, or of several concatenated ones, which may then repeat a key."""
+
+    keys: list[bytes] = field(default_factory=list)
+    values: list[bytes] = field(default_factory=list)
+    """The reduced values. A failed entry has the encoded error from the reduce function instead."""
+    firsts: list[int] = field(default_factory=list)
+    """The sequence number of the first message with each key."""
+    failed: list[bool] = field(default_factory=list)
+    identities: list[str] | None = field(default_factory=list)
+    """The keys' identities (see `palm.core.reduction.keys`), or None if an older release has handled the table."""
+
+    @classmethod
+    def of(cls, entries: Sequence[FoldEntry]) -> Table:
+        identities = [entry.identity for entry in entries if entry.identity is not None]
+        return cls(
+            [entry.key for entry in entries],
+            [entry.value for entry in entries],
+            [entry.first for entry in entries],
+            [entry.failed for entry in entries],
+            identities if len(identities) == len(entries) else None,
+        )
+
+    @classmethod
+    def concatenate(cls, tables: Iterable[Table]) -> Table:
+        """Append the other tables to the first, and return it."""
+        tables = iter(tables)
+        whole = next(tables, cls())
+        for table in tables:
+            whole.keys += table.keys
+            whole.values += table.values
+            whole.firsts += table.firsts
+            whole.failed += table.failed
+            if whole.identities is None or table.identities is None:
+                whole.identities = None
+            else:
+                whole.identities += table.identities
+        return whole
+
+    def __iter__(self) -> Iterator[FoldEntry]:
+        return map(FoldEntry, self.keys, self.values, self.firsts, self.failed, self.identities or repeat(None))
+
+    def groups(self) -> Sequence[bytes | str]:
+        """Return `FoldEntry.group` for each entry."""
+        if self.identities is None or not any(self.identities):
+            return self.keys
+        return [identity or key for identity, key in zip(self.identities, self.keys, strict=True)]
+
+    def select(self, indices: Sequence[int]) -> Table:
+        keys, values, firsts, failed, identities = self.keys, self.values, self.firsts, self.failed, self.identities
+        return Table(
+            [keys[index] for index in indices],
+            [values[index] for index in indices],
+            [firsts[index] for index in indices],
+            [failed[index] for index in indices],
+            None if identities is None else [identities[index] for index in indices],
+        )
+
+    def delivery_order(self) -> list[int]:
+        """Return the indices of the entries, sorted by the first message with their key, and then by key."""
+        first_at, key_at = self.firsts.__getitem__, self.keys.__getitem__
+        order: list[int] = []
+        for _, indices in groupby(sorted(range(len(self.keys)), key=first_at), first_at):
+            order += sorted(indices, key=key_at)  # twice as fast as one sort by pairs
+        return order
+
+
+class TableCodec(NamedTuple):
+    """Functions that encode and decode partial results. The encoding functions are passed in as arguments because
+    `palm.core` may not import `palm.wire`.
+    """
+
+    encode: Callable[[Table], bytes]
+    decode: Callable[[bytes], Table]
+    encode_failure: Callable[[Failure], bytes]
