@@ -1,7 +1,7 @@
 # What this proves: a rolling restart under load is invisible to clients. Every instance of three servers is drained and
 # restarted in turn. It stops accepting messages and finishes those that it has, and late arrivals go to another
 # instance. No message is lost, is delivered twice or waits for a retry. If an instance exited without finishing its
-# messages, they would wait for the retry timeout.
+# messages, they would wait for the retry timeout. Each instance exits by itself within 2 s, before the restart would kill it.
 palm: scenario/1
 name: rolling
 about: Every instance of two chained servers and a ButterflyServer, including leaders, is drained and restarted under load.
@@ -55,3 +55,4 @@ expect:
   never:
     - {seen: redelivered, job: text}
     - {seen: redelivered, job: sums}
+    - {seen: crashed}

@@ -7,6 +7,7 @@ from __future__ import annotations
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Peer, Pong
 from palm.core.peers.callers import Callers
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 
 
 class DrainNotices:
@@ -23,17 +24,30 @@ class DrainNotices:
         self._number = 0
         """The number of the latest notice, or 0 if the instance is not draining."""
         self._acknowledged_by: set[Peer] = set()
+        self.deadline: int | None = None
+        """The time at which the latest notice is repeated to the callers that have not acknowledged it."""
 
     @property
     def are_acknowledged(self) -> bool:
         """Whether every connected caller has acknowledged the latest notice."""
         return self._acknowledged_by.issuperset(self._callers.paced_callers())
 
-    def send(self) -> list[Effect]:
+    def send(self, now: int) -> list[Effect]:
         """Send a new notice to all connected callers."""
         self._number += 1
         self._acknowledged_by.clear()
-        return [effect for peer in self._callers.paced_callers() for effect in self.send_to(peer)]
+        self.deadline = now
+        return self.tick(now)
+
+    def tick(self, now: int) -> list[Effect]:
+        """Repeat the notice if it is due. A caller that hangs up loses the notice, and only the failure of the next
+        send reveals that the caller has gone.
+        """
+        if self.deadline is None or now < self.deadline:
+            return []
+        awaited = [peer for peer in self._callers.paced_callers() if peer not in self._acknowledged_by]
+        self.deadline = now + HEARTBEAT_INTERVAL_NS if awaited else None
+        return [effect for peer in awaited for effect in self.send_to(peer)]
 
     def send_to(self, peer: Peer) -> list[Effect]:
         """Send the latest notice, if there is one, to a single caller."""
