@@ -14,6 +14,9 @@ world:
     primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], functions: [below], service: {lognormal: {p50: 5ms, p99: 20ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
+  # The first stage hears of the election before the client. Otherwise it could pass resent messages to the old leader,
+  # whose rejections cannot reach the client, and those messages would wait for the retry timeout.
+  - {between: "edge <-> registry", delay: 50ms}
 load:
   - {id: direct, client: edge, route: [primes.below], messages: {count: 100, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
   - {id: staged, client: edge, route: [clean.line, primes.below], messages: {count: 100, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
+
+import pytest
 
 from palm.core.effect import Dial, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
@@ -182,6 +185,26 @@ def test_silent_leader_is_reported_as_replaced_once() -> None:
     assert [link.instance.peer for link in links.leaders_replaced_by(next)] == [ONE]
     links.add(next, 5 * HEARTBEAT_INTERVAL_NS)
     assert links.leaders_replaced_by(replace(next, functions=())) == []
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_former_leader_is_reported_once_in_any_order_of_records(order):
+    """The record of a leader that crashed earlier stays in the registry until its lease expires."""
+    crashed, former, new = (instance_of("one", number) for number in range(3))
+    links = Links(cluster="palm", name="client")
+    links.add(replace(crashed, role="leader", term=6), 0)
+    links.add(replace(former, role="leader", term=13), 0)
+    heartbeat_times(links, 5 * HEARTBEAT_INTERVAL_NS)
+    records = [
+        replace(former, role="worker"),
+        replace(new, role="alone", term=22),
+        replace(new, role="leader", term=22),
+    ]
+    reported = []
+    for record in (records[index] for index in order):
+        reported += [link.instance.peer for link in links.leaders_replaced_by(record)]
+        links.add(record, 5 * HEARTBEAT_INTERVAL_NS)
+    assert reported.count(former.peer) == 1
 
 
 def test_leader_is_superseded_by_a_later_leader_but_not_by_a_store_primary() -> None:
