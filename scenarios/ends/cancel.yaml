@@ -17,7 +17,7 @@ links:
 load:
   - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 150, file: examples/text/harbour.txt}}
 script:
-  - {id: stop, when: {event: answered, server: count, job: main, nth: 141}, do: cancel, job: main}
+  - {id: stop, when: {event: handling, server: count, job: main, nth: 141}, do: cancel, job: main}
 expect:
   finally:
     - {check: drained, job: main}

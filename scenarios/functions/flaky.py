@@ -7,7 +7,7 @@ from palm import RegisteredServer
 
 
 class Flaky(RegisteredServer):
-    @palm.function(retries=30, backoff=0.05, retry_on=ConnectionError)
+    @palm.function(retries=30, backoff=0.05, max_backoff=1, retry_on=ConnectionError)
     def often(self, message):
         if random.random() < 0.3:
             raise ConnectionError("away")

@@ -13,8 +13,8 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 200us, p99: 1ms}}}
 load:
-  - {id: main, client: edge, route: [work.nap], messages: {count: 250, payload: numbers}, start: 500ms}
-  - {id: later, client: edge, route: [front.on, work.nap], messages: {count: 250, payload: numbers}, start: 500ms}
+  - {id: main, client: edge, route: [work.nap], messages: {count: 400, payload: numbers}, start: 500ms}
+  - {id: later, client: edge, route: [front.on, work.nap], messages: {count: 400, payload: numbers}, start: 500ms}
 expect:
   finally:
     - {check: custom, run: "checks.py:at_most_5_percent_fail"}

@@ -22,7 +22,7 @@ load:
 script:
   - {id: doubled, at: 1s, do: twice, link: "* <-> *", chance: 60%, for: 6s}
   - {id: reordered, at: 1s, do: shuffle, link: "* <-> *", chance: 30%, for: 6s}
-  - {id: lost, at: 1500ms, do: lose, link: "two <-> *", chance: 5%, for: 1s}
+  - {id: lost, at: 1500ms, do: lose, link: "two <-> *", chance: 10%, for: 1s}
   - {id: reset, at: 2s, do: reset, link: "three <-> *"}
   - {id: drain, at: 1800ms, do: drain, who: "work[0]"}
   - {id: drain-parallel, at: 2200ms, do: drain, who: "one(parallel)"}
