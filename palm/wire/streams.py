@@ -14,7 +14,7 @@ import msgspec
 
 from palm.core.windows import YEAR_S, WindowSpec
 from palm.payloads.declared import StringForm
-from palm.wire.source_record import Record
+from palm.wire.source_record import NO_RECORD, Record, lines_later
 
 REQUEST_PREFIX = b"\xc1palm-stream\n"
 """The prefix that distinguishes a stream request from a user's own payload. The first byte of the prefix is invalid in
@@ -42,9 +42,9 @@ class Request(msgspec.Struct, gc=False):
     and timestamps of events, or to update the state of each key with that key's events.
 
     In an "apply" request, `slots` says which entries of `states` each event updates. `slots` is a flat list of indexes,
-    with the indexes for the first event followed by those for the second event, and so on. `slot_counts` gives the
-    number of states that each event updates. An event updates one state on a keyed server, and one state per open
-    window on a windowed server. A state that does not exist yet is sent as None.
+    with the indexes for the first event followed by those for the second event, and so on. An event updates one state
+    on a keyed server, and one state per open window on a windowed server, for which `slot_counts` gives their number.
+    A state that does not exist yet is sent as None.
     """
 
     operation: Literal["describe", "classify", "apply"]
@@ -57,13 +57,25 @@ class Request(msgspec.Struct, gc=False):
     """The source's record of each event, or one record for all of them. Its line is relative to the event's entry in
     `sequences`, so that consecutive lines of a file have the same record.
     """
-    sequences: list[int] = []
+    sequences: Sequence[int] = []
     accepts_bare_results: bool = False
     """Whether the reply may have an event's only result without a tuple, which release 0.3.0 cannot decode."""
     failed_try: FailedTry | None = None
     """The `failed_try` of the previous reply, if the request has only that event."""
     accepts_pieces: bool = False
     """Whether a reply over the server's size limit may be split into several results, which the client joins."""
+    id_prefix: str = ""
+    """If `ids` is empty, each event's id is this text followed by its entry in `sequences`. A server of release 0.4.0
+    or earlier handles none of the events of such a request.
+    """
+
+    def id_of(self, index: int) -> str:
+        return self.ids[index] if self.ids else f"{self.id_prefix}{self.sequences[index]}"
+
+    def record_of(self, index: int) -> Record:
+        if not self.records:  # a client of release 0.3.0
+            return NO_RECORD
+        return lines_later(self.records[index % len(self.records)], self.sequences[index])
 
 
 class Description(msgspec.Struct):

@@ -13,6 +13,7 @@ from filelock import FileLock
 
 from palm import Client, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
+from tests.released import keyed
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
 from tests.support.tools import require
 
@@ -194,3 +195,43 @@ def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
                 ["newsplit.letters", "newjoin.both"],
             ):
                 assert list(client.map([b"ab", b"cde" * 9] * 3, route)) == [(b"ab" + b"cde" * 9) * 3], route
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_releases_take_turns_at_a_keyed_stream(released: str, tmp_path: Path) -> None:
+    """Each quarter of the job has another combination of client and servers, on the same journal."""
+    old_client = shutil.copy(keyed.__file__, tmp_path)
+    with cluster() as deployment:
+
+        def serve(script: str) -> Running:
+            instance = deployment.start("run", f"{keyed.__file__}:Totals", "--name", "totals", script=script)
+            instance.wait_for("serves at")
+            return instance
+
+        def run_until(stop: int, script: str) -> str:
+            client = deployment.start(str(tmp_path / "journal.db"), str(stop), script=script, fresh=True)
+            assert client.wait() == 0, client.output
+            return client.output
+
+        newer = serve("")
+        run_until(1000, old_client)
+        older = serve(released)
+        run_until(2000, keyed.__file__)
+        newer.interrupt()
+        assert newer.wait() == 0
+        run_until(3000, keyed.__file__)
+        outcomes = json.loads(run_until(keyed.EVENTS, old_client).splitlines()[-1])
+
+    assert len(outcomes) == keyed.EVENTS
+    totals, quarters = [0] * keyed.KEYS, [set(), set(), set(), set()]
+    for number, (id, results) in enumerate(outcomes):
+        if number % 500 == 250:
+            assert not results
+            continue
+        totals[number % keyed.KEYS] += number
+        [result] = results
+        assert (result["id"], result["total"]) == (id, totals[number % keyed.KEYS])
+        assert id.endswith(f"{number}")
+        quarters[number // 1000].add(result["pid"])
+    assert quarters == [{newer.pid}, {newer.pid, older.pid}, {older.pid}, {older.pid}]

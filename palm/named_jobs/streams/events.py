@@ -23,6 +23,12 @@ Indexes = Sequence[int]
 """Positions in a batch, in ascending order. A `range` is much faster than a list."""
 
 
+class Numbered(msgspec.Struct, frozen=True):
+    """Stands for the id that consists of `prefix` and the event's sequence number. Most such ids are never read."""
+
+    prefix: str
+
+
 class Events(msgspec.Struct):
     """Events that are passing through the route of a stream. All the lists have the same length.
 
@@ -31,7 +37,7 @@ class Events(msgspec.Struct):
 
     sequences: list[int | None] = []
     """The sequence number of the source message that produced the event, or None for the result of a window."""
-    ids: list[str] = []
+    ids: list[str | Numbered] = []
     payloads: list[bytes] = []
     records: list[Record] = []
     """The record of the source message, with a line that is relative to its sequence number."""
@@ -53,7 +59,7 @@ class Events(msgspec.Struct):
     def add(
         self,
         sequences: Iterable[int | None],
-        ids: Iterable[str],
+        ids: Iterable[str | Numbered],
         payloads: Sequence[bytes],
         records: Sequence[Record] = (),
         forms: str = "",
@@ -86,6 +92,14 @@ class Events(msgspec.Struct):
             del column[:count]
         return first
 
+    def id_at(self, index: int) -> str:
+        id = self.ids[index]
+        return id if isinstance(id, str) else f"{id.prefix}{self.sequences[index]}"
+
+    def ids_at(self, indexes: Indexes) -> list[str]:
+        pairs = zip(pick(self.ids, indexes), pick(self.sequences, indexes), strict=True)
+        return [id if isinstance(id, str) else f"{id.prefix}{sequence}" for id, sequence in pairs]
+
     def forms_at(self, indexes: Indexes) -> str:
         """Return the value of `Inputs.forms` for some of the events."""
         forms = "".join(pick(self.forms, indexes))
@@ -96,6 +110,11 @@ def where(conditions: Sequence[object]) -> Indexes:
     """Return the indexes of the true values."""
     indexes = range(len(conditions))
     return indexes if all(conditions) else list(compress(indexes, conditions))
+
+
+def is_uniform(column: list[Value]) -> bool:
+    """Return whether all the values are equal. This is fastest if they are the same object."""
+    return column[:1] * len(column) == column
 
 
 def pick(column: Sequence[Value], indexes: Indexes) -> Sequence[Value]:

@@ -17,12 +17,12 @@ from typing import Any, Callable, Literal, Sequence
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
-from palm.named_jobs.streams.events import Events, Indexes, pick, put
+from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, pick, put
 from palm.named_jobs.streams.tables import StateKey
 from palm.wire.streams import FailedTry, Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
-WORK_PER_PARTITION_S = 0.004
+WORK_PER_PARTITION_S = 0.016
 """The target amount of work per partition. A batch of events is split into partitions that are sent in parallel. Their
 number is the time that the servers spent on the previous batch, divided by this value. The client's own waiting time
 would be a poor measure, because it grows with the number of partitions.
@@ -31,7 +31,7 @@ Events for a fast function then travel in a few large requests, while those for 
 workers.
 """
 
-MAX_REQUEST_EVENTS = 2048
+MAX_REQUEST_EVENTS = 8192
 REQUEST_BYTES = 1024 * 1024
 """The size limit for the events and states in one request. A request with a single event may exceed it."""
 
@@ -56,6 +56,11 @@ class _Batch:
     states: States = field(default_factory=dict)
     windows: Sequence[Sequence[StateKey]] | None = None
     results: Results = field(default_factory=list)
+    id_prefix: str | None = None
+    """If all ids are numbered, the prefix from which the server can derive them."""
+    has_one_record: bool = False
+    has_met_old_server: bool = False
+    """Whether a server needs the ids listed, as those of release 0.4.0 do. See `Request.id_prefix`."""
 
 
 class PartitionedSender:
@@ -68,6 +73,7 @@ class PartitionedSender:
     def __init__(self, send: Send, *, sends_singly: bool) -> None:
         self._send = send
         self._sends_singly = sends_singly
+        self._has_met_old_server = False
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
@@ -98,16 +104,22 @@ class PartitionedSender:
         return max(self._partition_counts[operation], 3 * event_count // (2 * MAX_REQUEST_EVENTS))
 
     def _run(self, batch: _Batch, groups: Sequence[Indexes]) -> None:
-        operation, max_events = batch.operation, 1 if self._sends_singly else MAX_REQUEST_EVENTS
+        operation, events, max_events = batch.operation, batch.events, 1 if self._sends_singly else MAX_REQUEST_EVENTS
         partitions, work_s = [_Partition(batch, indexes, max_events) for indexes in groups if indexes], 0.0
+        if not partitions:
+            return
+        if not self._has_met_old_server and isinstance(id := events.ids[0], Numbered) and is_uniform(events.ids):
+            batch.id_prefix = id.prefix
+        batch.has_one_record = is_uniform(events.records)
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
-            ids = [batch.events.ids[partition.sent[0]] for partition in partitions]
+            ids = [events.id_at(partition.sent[0]) for partition in partitions]
             endings = self._send(operation, ids, [partition.payload for partition in partitions])
             share_s = (time.monotonic() - sent_at) / len(partitions)
             for partition, ending in zip(partitions, endings, strict=True):
                 partition.on_ending(ending)
                 work_s += share_s if partition.took_ns is None else partition.took_ns / 1e9
+        self._has_met_old_server |= batch.has_met_old_server
         self._partition_counts[operation] = max(MIN_PARTITIONS, min(MAX_PARTITIONS, int(work_s / WORK_PER_PARTITION_S)))
 
 
@@ -122,6 +134,7 @@ class _Partition:
         self._indexes = indexes
         self._max_events = max_events
         self._next = 0
+        self._has_sent_ids = False
         self._failed_try: FailedTry | None = None
         self._isolate_until = 0
         """The index below which events are sent one at a time. When a request with several events fails as a whole,
@@ -136,7 +149,7 @@ class _Partition:
             self.payload = encode_request(self._request())
             if len(self.payload) <= MAX_PAYLOAD_BYTES:
                 return True
-            id = self._batch.events.ids[self.sent[0]]
+            id = self._batch.events.id_at(self.sent[0])
             size = f"{len(self.payload)} bytes, over the limit of {MAX_PAYLOAD_BYTES}"
             self.on_ending(PayloadTooLarge(f"event {id} and its states have {size}: store less state for each key"))
         return False
@@ -166,26 +179,29 @@ class _Partition:
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
-        records = pick(events.records, sent)
+        records = events.records[:1] if batch.has_one_record else pick(events.records, sent)
+        sequences: Sequence[Any] = pick(events.sequences, sent)
+        self._has_sent_ids = batch.id_prefix is None or batch.has_met_old_server
         return Request(
             batch.operation,
-            pick(events.ids, sent),
+            events.ids_at(sent) if self._has_sent_ids else [],
             payloads,
             slot_counts,
             slots,
             states,
             records[:1] if records.count(records[0]) == len(records) else records,
-            [sequence or 0 for sequence in pick(events.sequences, sent)],
+            [sequence or 0 for sequence in sequences] if self._has_sent_ids else sequences,
             accepts_bare_results=True,
             failed_try=self._failed_try,
             accepts_pieces=True,
+            id_prefix=batch.id_prefix or "",
         )
 
     def _assign_slots(self) -> tuple[list[int], list[int]]:
         """Set `_state_keys` for the events in `sent`, and return the request's `slot_counts` and `slots`."""
         slot_of, batch = defaultdict[Any, int](count().__next__), self._batch
         if batch.windows is None:
-            slot_counts = [1] * len(self.sent)
+            slot_counts = []
             slots = list(map(slot_of.__getitem__, pick(batch.events.keys, self.sent)))
         else:
             windows = pick(batch.windows, self.sent)
@@ -195,9 +211,12 @@ class _Partition:
         return slot_counts, slots
 
     def _on_reply(self, reply: Reply) -> None:
-        if not (reply.answered or reply.next_raises):
-            raise ValueError("the server's reply covers none of the events in the request")
         batch = self._batch
+        if not (reply.answered or reply.next_raises):
+            if self._has_sent_ids:
+                raise ValueError("the server's reply covers none of the events in the request")
+            batch.has_met_old_server = True
+            return
         if batch.operation == "apply":
             batch.states.update(zip(self._state_keys, reply.states, strict=True))
             put(batch.results, self.sent, reply.results)

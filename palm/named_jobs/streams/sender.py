@@ -17,18 +17,19 @@ from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
 from palm.named_jobs.progress import Ending, Inputs, Progress
-from palm.named_jobs.records import escape_for_storage, pack_error, unpack_error
+from palm.named_jobs.records import NumberedIds, escape_for_storage, pack_error, unpack_error
 from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
-from palm.named_jobs.streams.events import Events, where
+from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
 from palm.ports.journal import Row, Transaction
+from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
 Stage = StatelessStages | KeyedStage | WindowedStage
 
-MIN_BATCH, MAX_BATCH = 16, 16_384
+MIN_BATCH, MAX_BATCH = 16, 32_768
 MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
@@ -79,6 +80,7 @@ class StreamSender:
         self._size = BatchSize()
         self._waiting = Events()
         """The inputs that are waiting for the next batch."""
+        self._numbered, self._last_record = Numbered(job.shared.prefix), NO_RECORD
         self._is_finished = False
         self._retries = -1
         self._next_sequence = job.read(self._read_next_sequence)
@@ -117,14 +119,18 @@ class StreamSender:
 
     def _take_inputs(self, count: int, timeout_s: float = 0) -> None:
         """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until it has `count` events."""
-        size_bytes = self._waiting.size_bytes
+        size_bytes = self._waiting.size_bytes if len(self._waiting) < count else 0
         while len(self._waiting) < count and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.shared.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
             records = relative_records_of(inputs.records, inputs.sequences)
-            self._waiting.add(inputs.sequences, inputs.ids, inputs.payloads, records, inputs.forms)
+            if records[0] == self._last_record and is_uniform(records):  # one object for all lines of a file
+                records = [self._last_record] * len(records)
+            self._last_record = records[-1]
+            ids = [self._numbered] * len(records) if isinstance(inputs.ids, NumberedIds) else inputs.ids
+            self._waiting.add(inputs.sequences, ids, inputs.payloads, records, inputs.forms)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
 
@@ -134,9 +140,12 @@ class StreamSender:
         """
         self._take_inputs(self._size.limit)
         if not isinstance(stage := self._stages[0], StatelessStages):
-            sequences, first = self._waiting.sequences[: self._size.limit], self._next_sequence
-            is_new = [(sequence or 0) >= first for sequence in sequences]  # a retry may skip the stage
-            stage.classify(self._waiting, where(is_new))
+            sequences: list[Any] = self._waiting.sequences[: self._size.limit]
+            indexes: Indexes = range(len(sequences))
+            first = self._next_sequence
+            if min(sequences, default=first) < first:  # a retry may skip the stage
+                indexes = where([sequence >= first for sequence in sequences])
+            stage.classify(self._waiting, indexes)
             self._take_inputs(2 * self._size.limit)  # so that the next call can send its requests at once
 
     def _process_inputs(self, batch: Events) -> bool:
@@ -145,7 +154,8 @@ class StreamSender:
         sequences: list[Any] = batch.sequences
         events_by_stage = defaultdict[int, Events](Events)
         errors: dict[int, PalmError] = {}
-        if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
+        first = self._next_sequence
+        if retried := [sequence for sequence in sequences if sequence < first] if min(sequences) < first else []:
             batch = self._resume(retried, batch, events_by_stage, errors, changes)
         events_by_stage[0] = batch
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
@@ -303,8 +313,11 @@ class StreamSender:
 def _failures_in(events: Events, stage: int) -> list[_Failure]:
     if events.errors.count(None) == len(events):
         return []
-    rows = zip(events.sequences, events.ids, events.payloads, events.errors, strict=True)
-    return [_Failure(stage, sequence, id, payload, error) for sequence, id, payload, error in rows if error is not None]
+    return [
+        _Failure(stage, events.sequences[index], events.id_at(index), events.payloads[index], error)
+        for index, error in enumerate(events.errors)
+        if error is not None
+    ]
 
 
 def _endings_of(
@@ -316,10 +329,10 @@ def _endings_of(
     """Return the results or the error of each message, and add the remaining results to `emitted`."""
     endings: dict[int, Ending] = dict.fromkeys(sequences, ())
     several: dict[int, list[Any]] = {}  # a list for every message would keep the garbage collector busy
-    for sequence, id, payload in zip(results.sequences, results.ids, results.payloads, strict=True):
+    for index, (sequence, payload) in enumerate(zip(results.sequences, results.payloads, strict=True)):
         # If another part of the message failed, keep this result, because its state change is also kept.
         if sequence is None or sequence in errors:
-            emitted.append((id, payload))
+            emitted.append((results.id_at(index), payload))
         elif (first := endings[sequence]) == ():
             endings[sequence] = payload
         else:

@@ -9,12 +9,13 @@ from __future__ import annotations
 import re
 import time
 import zlib
+from bisect import bisect_right
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, filterfalse, repeat
+from itertools import chain, compress, filterfalse
 from math import inf
-from operator import not_
-from typing import Any, Callable, Iterable, Sequence, TypeVar
+from operator import ne, not_
+from typing import Any, Callable, Sequence, TypeVar
 
 import msgspec
 
@@ -72,7 +73,7 @@ class StatelessStages:
     def process(self, events: Events, changes: Changes) -> Events:
         indexes, lines = range(len(events)), [sequence or 0 for sequence in events.sequences]
         records = dict(enumerate(map(lines_later, events.records, lines)))
-        inputs = Inputs(indexes, events.ids, events.payloads, events.forms_at(indexes), records)
+        inputs = Inputs(indexes, events.ids_at(indexes), events.payloads, events.forms_at(indexes), records)
         self._job.shared.set_preparing(False)
         endings, self.gives = self._job.send(self._route, inputs)
         events.errors = [ending if isinstance(ending, PalmError) else None for ending in endings]
@@ -153,7 +154,7 @@ class WindowedStage:
         for index in indexes:
             key, time_us, record = events.keys[index], events.times_us[index], events.records[index]
             if time_us > clock_limit_us and time_us > watermarks.highest + self._ahead_us:
-                events.errors[index] = self._future_error(events.ids[index], time_us)
+                events.errors[index] = self._future_error(events.id_at(index), time_us)
                 continue
             ends, partition = ends_of(time_us), record.file if self._files else record.partition
             if isinstance(partition, str) and partition not in by_partition:
@@ -174,7 +175,7 @@ class WindowedStage:
         for index, end in late_ends.items():
             if events.errors[index] is None:
                 events.errors[index] = self._late_error(
-                    events.ids[index], events.times_us[index], end, len(windows[index])
+                    events.id_at(index), events.times_us[index], end, len(windows[index])
                 )
         watermarks.on_events(time.monotonic())
         changes.writes.append(self._save_watermarks())
@@ -332,10 +333,10 @@ class _StatefulServer:
         reopened_until: int = NO_WATERMARK,
     ) -> Results:
         """Load the states of the events at `indexes`, and continue as `PartitionedSender.apply`."""
-        keys = dict.fromkeys(pick(events.keys, indexes) if windows is None else chain.from_iterable(windows))
-        before: States = dict(zip(keys, map(self._states.get, keys), strict=True))
-        if new := list(filterfalse(self._states.__contains__, keys)):
-            before.update(zip(new, self._load(list(self._table_keys(new)), reopened_until), strict=True))
+        before: States = dict.fromkeys(pick(events.keys, indexes) if windows is None else chain.from_iterable(windows))
+        before.update(zip(before, map(self._states.get, before), strict=True))
+        if new := sorted(filterfalse(self._states.__contains__, before)):
+            before.update(zip(new, self._load(new, reopened_until), strict=True))
         self._states = after = before.copy()
         results = self._sender.apply(events, indexes, after, windows)
         types = self._job.shared.types
@@ -362,20 +363,25 @@ class _StatefulServer:
             [self._job.id, self._index, shape, NO_WATERMARK],
         )
 
-    def _table_keys(self, keys: Iterable[Any]) -> Iterable[StateKey]:
-        """Convert the keys of `States` to those of the table."""
-        return keys if self._is_windowed else zip(repeat(0), keys)
+    def _columns_of(self, keys: list[Any]) -> tuple[list[int], list[bytes]]:
+        """Split the keys of `States` into the table's columns `window_end` and `key`."""
+        if self._is_windowed:
+            return [end for end, _ in keys], [key for _, key in keys]
+        return [0] * len(keys), keys
 
-    def _load(self, keys: list[StateKey], reopened_until: int) -> Iterable[bytes | None]:
-        values = self._job.read(partial(self.table.load, state_keys=keys))
-        if reopened := {key for key in keys if key[0] <= reopened_until and key not in values}:
-            values |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
-        return map(values.get, keys)
+    def _load(self, keys: list[Any], reopened_until: int) -> list[bytes | None]:
+        """Return the stored states of `keys`, which must be sorted."""
+        ends, names = self._columns_of(keys)
+        values = self._job.read(lambda tx: self.table.load_columns(tx, ends, names))
+        if reopened := {keys[index] for index in range(bisect_right(ends, reopened_until)) if values[index] is None}:
+            closed = self._job.read(partial(self.table.load_closed, state_keys=reopened))
+            return list(map(closed.get, keys, values))
+        return values
 
     def _save(self, before: States, after: States, tx: Transaction) -> None:
         """Store the states that a batch has changed."""
-        rows = zip(self._table_keys(after), before.values(), after.values(), strict=True)
-        self.table.save(tx, ((end, key, new) for (end, key), old, new in rows if new != old))
+        keys = sorted(compress(after, map(ne, before.values(), after.values())))
+        self.table.save_columns(tx, *self._columns_of(keys), list(map(after.__getitem__, keys)))
 
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         if operation == "apply":
@@ -416,8 +422,8 @@ def _next_events(events: Events, results: Results) -> Events:
         groups = list(map(results_of, results))
         origins = [index for index, group in enumerate(groups) for _ in group]
         ids = [
-            id if len(group) == 1 else f"{id}#{n}"
-            for id, group in zip(ids, groups, strict=True)
+            events.ids[index] if len(group) == 1 else f"{events.id_at(index)}#{n}"
+            for index, group in enumerate(groups)
             for n in range(len(group))
         ]
         payloads = list(chain.from_iterable(groups))

@@ -4,6 +4,7 @@ stage in the job's route.
 
 from __future__ import annotations
 
+from functools import cache
 from itertools import chain
 from typing import Any, Iterable, Sequence
 
@@ -32,31 +33,42 @@ class StateTable:
     def load(self, tx: Transaction, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
         """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
         none."""
-        states: dict[StateKey, bytes | None] = {}
-        ends, keys = _columns_of(state_keys, 2)
-        for rows, parameters in _groups("(?, ?)", range(len(keys)), ends, keys):
-            # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
-            stored_rows = tx.execute(
-                f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
-                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name",
-                parameters,
-            )
-            states.update({(end, key): value for end, key, value in stored_rows})
-        return states
+        wanted = sorted(state_keys)
+        values = self.load_columns(tx, *_columns_of(wanted, 2))
+        return {state_key: value for state_key, value in zip(wanted, values, strict=True) if value is not None}
 
     def save(self, tx: Transaction, rows: Iterable[tuple[int, bytes, bytes | None]]) -> None:
         """Store rows of `(window_end, key, value)`. If a value is None, delete that key's row instead."""
-        ends, keys, values = _columns_of(rows, 3)
-        kept = [index for index, value in enumerate(values) if value is not None]
-        for text, parameters in _groups(f"({self._job}, {self._stage}, ?, ?, ?)", kept, ends, keys, values):
-            tx.execute(
-                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {text} "
-                "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
+        self.save_columns(tx, *_columns_of(sorted(rows), 3))
+
+    def load_columns(self, tx: Transaction, ends: list[int], keys: list[bytes]) -> list[bytes | None]:
+        """Return the state or None for each window end and key. It is fastest if they are sorted, like the index."""
+        values: list[bytes | None] = []
+        for size, parameters in _groups(ends, keys):
+            # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
+            rows = tx.execute(
+                f"WITH wanted (number, at, name) AS (VALUES {_numbered_rows(size)}) SELECT number, value FROM wanted "
+                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name",
                 parameters,
             )
-        if deleted := [(ends[index], keys[index]) for index, value in enumerate(values) if value is None]:
+            values += map(dict[int, bytes](rows).get, range(size))
+        return values
+
+    def save_columns(self, tx: Transaction, ends: list[int], keys: list[bytes], values: list[Any]) -> None:
+        """Like `save`, with a list for each column. It is fastest if the rows are sorted."""
+        if None in values:
+            deleted = [(end, key) for end, key, value in zip(ends, keys, values, strict=True) if value is None]
             tx.executemany(
                 f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end = ? AND key = ?", deleted
+            )
+            kept = (row for row in zip(ends, keys, values, strict=True) if row[2] is not None)
+            ends, keys, values = _columns_of(kept, 3)
+        for size, parameters in _groups(ends, keys, values):
+            rows = ", ".join([f"({self._job}, {self._stage}, ?, ?, ?)"] * size)
+            tx.execute(
+                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
+                "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
+                parameters,
             )
 
     def page(
@@ -115,19 +127,21 @@ def _columns_of(rows: Iterable[Row], width: int) -> list[list[Any]]:
     return [cells[column::width] for column in range(width)]
 
 
-def _groups(
-    row_text: str, indexes: Iterable[int], ends: list[int], *binary_columns: list[bytes]
-) -> Iterable[tuple[str, list[object]]]:
-    """Yield the text of a `VALUES` clause and its parameters for each group of the rows at `indexes`. The rows are
-    sorted like the table's index: by `ends`, and then by the first binary column.
-    """
-    order, start = sorted(sorted(indexes, key=binary_columns[0].__getitem__), key=ends.__getitem__), 0
-    while start < len(order):
+@cache
+def _numbered_rows(size: int) -> str:
+    return ", ".join(f"({number}, ?, ?)" for number in range(size))
+
+
+def _groups(ends: list[int], *binary_columns: list[bytes]) -> Iterable[tuple[int, list[object]]]:
+    """Split rows into groups for one statement each, and yield each group's size and parameters."""
+    start, width = 0, 1 + len(binary_columns)
+    while start < len(ends):
         # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
-        size = min(ROWS_PER_STATEMENT, 1 << (len(order) - start).bit_length() - 1)
-        group = order[start : start + size]
-        # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes.
-        arrays = [map(bytearray, map(column.__getitem__, group)) for column in binary_columns]
-        rows = zip(map(ends.__getitem__, group), *arrays, strict=True)
-        yield ", ".join([row_text] * size), list(chain.from_iterable(rows))
+        size = min(ROWS_PER_STATEMENT, 1 << (len(ends) - start).bit_length() - 1)
+        parameters: list[object] = [None] * (size * width)
+        parameters[::width] = ends[start : start + size]
+        for position, column in enumerate(binary_columns, 1):
+            # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes.
+            parameters[position::width] = map(bytearray, column[start : start + size])
+        yield size, parameters
         start += size

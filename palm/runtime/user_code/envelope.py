@@ -18,7 +18,8 @@ from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Header, Status
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.wire.metadata import metadata_of
-from palm.wire.source_record import NO_RECORD, Record, decode_record, lines_later
+from palm.wire.source_record import Record, decode_record
+from palm.wire.streams import Request
 
 
 class Cancellable(Protocol):
@@ -53,19 +54,20 @@ class Work(Struct):
     """A pair that describes the last message that incremented counters in the key-value store. The first item is the
     message's index and `event_id`, and the second is the number of times that the message incremented each key.
     """
-    event_id: str = ""
-    """The id of the event being processed, while a `KeyedServer` or `WindowedServer` handles a message that contains
-    several events.
-    """
-    event_record: Record = NO_RECORD
-    """The event's record, with a line that is relative to `event_sequence`."""
-    event_sequence: int = 0
+    stream_request: Request | None = None
+    """The events in the current message, while a `KeyedServer` or `WindowedServer` handles one of them."""
+    event_index: int = 0
     waits: dict[object, Callable[[], None] | None] | None = None
     """For a coroutine, the nested calls and generator steps that are in progress. The coroutine is cancelled together
     with its message only while there are any.
     """
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
+
+    @property
+    def event_id(self) -> str:
+        """The id of the stream's event that is being handled, or "" if there is none."""
+        return "" if self.stream_request is None else self.stream_request.id_of(self.event_index)
 
     def is_cancelled(self) -> bool:
         return self.invocation is not None and self.invocation.is_cancelled(self.index)
@@ -149,8 +151,8 @@ class Envelope:
         properties. If the message was split, each part has the id of the original message followed by its `part`
         numbers, as in `"order-7#2.0"`.
         """
-        if self._work.event_id:
-            return self._work.event_id
+        if event_id := self._work.event_id:
+            return event_id
         sequence, part, metadata = self.sequence, self.part, metadata_of(self._work.batch, self._index)
         message_id = metadata.id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
         if metadata.part is not None:
@@ -167,8 +169,8 @@ class Envelope:
         """The origin of a named job's message: the key, headers and timestamp of a Kafka record, or the file and line
         of a row. The attributes that the source does not have are None or empty.
         """
-        if self._work.event_id:
-            return lines_later(self._work.event_record, self._work.event_sequence)
+        if self._work.stream_request is not None:
+            return self._work.stream_request.record_of(self._work.event_index)
         return decode_record(metadata_of(self._work.batch, self._index).record, self.sequence)
 
     @property

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import copy_context
-from functools import reduce, wraps
-from itertools import count, cycle, repeat
+from functools import partial, reduce, wraps
 from operator import or_
 from typing import Any, Literal, Union, cast, get_args, get_origin
 
@@ -43,11 +42,12 @@ from palm.runtime.user_code.results.deferred_errors import DeferError, ResumeErr
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.scope import await_in_context
 from palm.wire import streams
-from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import MAX_KEY_BYTES, Description, FailedTry, Reply, Request
 
 Function = Callable[..., Any]
 Answer = bytes | Iterator[bytes]
+Handler = Callable[[int], None]
+"""Handles the event at an index of a request."""
 _UNORDERED = (dict, set, frozenset)
 
 MAX_REQUEST_NS = 1_000_000_000
@@ -79,10 +79,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         call = _Call(payload, budget_ns)
         if call.request.operation == "describe":
             return streams.encode(stage.description)
-        handle = stage.classify if call.request.operation == "classify" else stage.apply
+        handle = stage.classifier(call) if call.request.operation == "classify" else stage.updater(call)
         with call:
             for index in call.events():
-                copy_context().run(handle, call, index)
+                copy_context().run(handle, index)
         return call.answer()
 
     @wraps(function)
@@ -91,9 +91,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         call = _Call(payload, budget_ns)
         if call.request.operation != "apply":
             return answer(payload)
+        handle = stage.async_updater(call)
         with call:
             for index in call.events():
-                await await_in_context(copy_context(), stage.apply_async(call, index))
+                await await_in_context(copy_context(), handle(index))
         return call.answer()
 
     return answer_async if is_async else answer
@@ -127,11 +128,10 @@ class _Call:
         """Yield the index of each event to handle. An event is counted as handled when the caller advances the
         generator past it.
         """
-        request, reply, work, now, stop_at = self.request, self.reply, self._work, self._work.now, self._stop_at
-        records, max_bytes = cycle(request.records or [NO_RECORD]), min(MAX_RESULTS_BYTES, self.max_payload_bytes)
-        for index, work.event_id, work.event_record, work.event_sequence in zip(
-            count(), request.ids, records, request.sequences or repeat(0)
-        ):
+        reply, work, now, stop_at = self.reply, self._work, self._work.now, self._stop_at
+        work.stream_request, max_bytes = self.request, min(MAX_RESULTS_BYTES, self.max_payload_bytes)
+        for index in range(len(self.request.events)):
+            work.event_index = index
             yield index
             reply.answered = index + 1
             if self.results_bytes > max_bytes or now() >= stop_at:
@@ -141,7 +141,7 @@ class _Call:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._work.event_id, self.reply.took_ns = "", self._work.now() - self._began_at
+        self._work.stream_request, self.reply.took_ns = None, self._work.now() - self._began_at
         if error is not None and len(self.request.events) > 1:
             raise DeferError(error, self._reply_with)
 
@@ -181,50 +181,65 @@ class _KeyedStage:
         self._key = _key_function(traits.key, event, codec_name)
         self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
-    def classify(self, call: _Call, index: int) -> None:
-        call.reply.keys.append(self._key(call.request.events[index]))
+    def classifier(self, call: _Call) -> Handler:
+        events, keys, key_of = call.request.events, call.reply.keys, self._key
+        return lambda index: keys.append(key_of(events[index]))
 
-    def apply(self, call: _Call, index: int) -> None:
-        self.store(call, index, self._function(self.state(call, index), self._decode_event(call.request.events[index])))
+    def updater(self, call: _Call) -> Handler:
+        begin, store = self._steps(call)
+        return lambda index: store(index, begin(index))
 
-    async def apply_async(self, call: _Call, index: int) -> None:
-        returned = await self._function(self.state(call, index), self._decode_event(call.request.events[index]))
-        self.store(call, index, returned)
+    def async_updater(self, call: _Call) -> Callable[[int], Coroutine[Any, Any, None]]:
+        begin, store = self._steps(call)
 
-    def state(self, call: _Call, index: int) -> Any:
-        state = call.reply.states[call.request.slots[index]]
-        try:
-            return None if state is None else self._decode_state(state)
-        except RefusedResult as error:
-            text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
-            raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
+        async def update(index: int) -> None:
+            store(index, await begin(index))
 
-    def store(self, call: _Call, index: int, returned: object) -> None:
-        """Encode what the user's function returned for an event, and add it to the reply."""
-        if not isinstance(returned, tuple) or len(returned) != 2:
-            raise _bad_result(
-                f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
-            )
-        state, result = returned
-        results: bytes | tuple[bytes, ...] = ()
-        size = 0
-        if isinstance(result, list) or hasattr(result, "__next__"):
-            results = tuple(_as_bytes(self._encode_result(value), "result") for value in result if value is not None)
-            size = sum(map(len, results))
-        elif result is not None:
-            if type(only := self._encode_result(result)) is not bytes:
-                raise _not_bytes(only, "result")
-            results, size = only if call.request.accepts_bare_results else (only,), len(only)
-        if state is not None:
-            if type(state := self._encode_state(state)) is not bytes:
-                raise _not_bytes(state, "state")
-            size += len(state)
-        if size > call.max_payload_bytes:
-            raise call.output_error(size)
-        states, slot = call.reply.states, call.request.slots[index]
-        call.results_bytes += size - len(states[slot] or b"")
-        states[slot] = state
-        call.reply.results.append(results)
+        return update
+
+    def _steps(self, call: _Call) -> tuple[Callable[[int], Any], Callable[[int, object], None]]:
+        """Return the two steps of an event: one calls the user's function, and one adds its output to the reply."""
+        events, slots, accepts_bare_results = call.request.events, call.request.slots, call.request.accepts_bare_results
+        states, all_results, max_bytes = call.reply.states, call.reply.results, call.max_payload_bytes
+        function, decode_state, decode_event = self._function, self._decode_state, self._decode_event
+        encode_state, encode_result = self._encode_state, self._encode_result
+
+        def begin(index: int) -> Any:
+            if (state := states[slots[index]]) is not None:
+                try:
+                    state = decode_state(state)
+                except RefusedResult as error:
+                    text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
+                    raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
+            return function(state, decode_event(events[index]))
+
+        def store(index: int, returned: object) -> None:
+            if not isinstance(returned, tuple) or len(returned) != 2:
+                raise _bad_result(
+                    f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
+                )
+            state, result = returned
+            results: bytes | tuple[bytes, ...] = ()
+            size = 0
+            if isinstance(result, list) or hasattr(result, "__next__"):
+                results = _encode_each(encode_result, result)
+                size = sum(map(len, results))
+            elif result is not None:
+                if type(only := encode_result(result)) is not bytes:
+                    raise _not_bytes(only, "result")
+                results, size = only if accepts_bare_results else (only,), len(only)
+            if state is not None:
+                if type(state := encode_state(state)) is not bytes:
+                    raise _not_bytes(state, "state")
+                size += len(state)
+            if size > max_bytes:
+                raise call.output_error(size)
+            slot = slots[index]
+            call.results_bytes += size - len(states[slot] or b"")
+            states[slot] = state
+            all_results.append(results)
+
+        return begin, store
 
 
 class _WindowedStage:
@@ -243,13 +258,19 @@ class _WindowedStage:
             form_of(event, codec_name), StringForm.OTHER, WindowSpec.of(traits.window), encoding, traits.window.ahead
         )
 
-    def classify(self, call: _Call, index: int) -> None:
+    def classifier(self, call: _Call) -> Handler:
+        return partial(self._classify, call)
+
+    def updater(self, call: _Call) -> Handler:
+        return partial(self._apply, call)
+
+    def _classify(self, call: _Call, index: int) -> None:
         event = call.request.events[index]
         key, time_us = self._key(event), _microseconds(self._time(self._decode_for_time(event)))
         call.reply.keys.append(key)
         call.reply.times_us.append(time_us)
 
-    def apply(self, call: _Call, index: int) -> None:
+    def _apply(self, call: _Call, index: int) -> None:
         """Add an event to every time window that contains it. If the user's function fails for any of those windows, no
         window is changed.
         """
@@ -290,11 +311,12 @@ def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName 
 
     def key_of(event: bytes) -> bytes:
         key = hook(decode(event))
+        is_plain = type(key) is str or type(key) is int
         try:
-            encoded = encode(key) if type(key) in (str, int) else encode_json(key)
+            encoded = encode(key) if is_plain else encode_json(key)
         except (TypeError, ValueError) as error:
             raise _bad_result(f"has a key that cannot be stored: {error}") from error
-        if isinstance(key, _UNORDERED):
+        if not is_plain and isinstance(key, _UNORDERED):
             raise _bad_result(f"has a key of type {type(key).__name__}, which has no fixed order: use a tuple")
         if len(encoded) > MAX_KEY_BYTES:
             text = f"has a key of {len(encoded)} bytes, over the limit of {MAX_KEY_BYTES}: use a hash of it"
@@ -311,6 +333,10 @@ def _microseconds(time: Any) -> int:
         raise _bad_result(
             f"has an invalid event time of type {type(time).__name__}; `time` must return {error}"
         ) from None
+
+
+def _encode_each(encode: Callable[[Any], Any], results: Iterable[Any]) -> tuple[bytes, ...]:
+    return tuple(_as_bytes(encode(result), "result") for result in results if result is not None)
 
 
 def _as_bytes(value: object, kind: str) -> bytes:

@@ -11,7 +11,9 @@ def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
     committed = {(0, b"a"): b"1", (0, b"b"): b"1", (0, b"c"): b"1"}
     stage = KeyedStage(mock.MagicMock(id=1), 0, mock.Mock(window=None))
     stage._job.read = lambda query: query(None)
-    stage._server.table = mock.Mock(load=lambda tx, state_keys: {key: committed[key] for key in state_keys})
+    stage._server.table = mock.Mock(
+        load_columns=lambda tx, *columns: [committed[key] for key in zip(*columns, strict=True)]
+    )
     seen = []
 
     def apply(events, indexes, states, windows):
