@@ -43,6 +43,7 @@ ROWS = {
     "branches-zip": Row("shapes", "Two branches and a zip"),
     "word_count": Row("word_count", "Word count of the standard library", True),
     "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
+    "keyed_million": Row("keyed_million", "The same with a million keys"),
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
     "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
     "postgres_backlog": Row("postgres_tasks", "A backlog of 10,000 tasks"),
