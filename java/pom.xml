@@ -5,6 +5,7 @@
   <version>0.5.0-SNAPSHOT</version>
   <name>PALM for Java</name>
   <description>A library for writing PALM servers and clients in Java.</description>
+  <licenses><license><name>Apache-2.0</name></license></licenses>
   <properties>
     <maven.compiler.source>17</maven.compiler.source>
     <maven.compiler.target>17</maven.compiler.target>
@@ -34,6 +35,13 @@
     </dependency>
   </dependencies>
   <build>
+    <resources>
+      <resource>
+        <directory>..</directory>
+        <includes><include>LICENSE</include></includes>
+        <targetPath>META-INF</targetPath>
+      </resource>
+    </resources>
     <plugins>
       <plugin>
         <!-- The standalone jar includes Jackson. It is not relocated, so that programs can use its annotations. -->

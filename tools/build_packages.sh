@@ -22,6 +22,7 @@ cd "$scratch"
 
 echo "Building the Python and JavaScript packages"
 uv build --quiet --build-constraint "$source/requirements.lock" --out-dir "$dist" "$source"
+cp "$source/LICENSE" "$source/javascript"
 npm pack --silent --pack-destination "$dist" "$source/javascript" >/dev/null
 version=$(basename "$dist"/*.whl | cut -d - -f 2)
 java_version=${version/.dev0/-SNAPSHOT}

@@ -5,6 +5,7 @@
   <version>0.5.0-SNAPSHOT</version>
   <name>PALM for JUnit</name>
   <description>Runs server classes in PALM's simulator, with faults and a seed.</description>
+  <licenses><license><name>Apache-2.0</name></license></licenses>
   <properties>
     <maven.compiler.source>17</maven.compiler.source>
     <maven.compiler.target>17</maven.compiler.target>
@@ -31,6 +32,13 @@
     </dependency>
   </dependencies>
   <build>
+    <resources>
+      <resource>
+        <directory>../..</directory>
+        <includes><include>LICENSE</include></includes>
+        <targetPath>META-INF</targetPath>
+      </resource>
+    </resources>
     <plugins>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
