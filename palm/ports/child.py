@@ -72,6 +72,10 @@ class Parent(Protocol):
         """
         ...
 
+    def on_cleanup(self, header: Header, sequence: int) -> None:
+        """Called when the function has seen that this message is cancelled, and may be cleaning up."""
+        ...
+
     def on_logged(self, record: LogRecord) -> None:
         """Called when code in the child process has logged this record."""
         ...

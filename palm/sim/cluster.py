@@ -341,7 +341,14 @@ class Cluster:
             wrap = partial(self.wrap, instance.name)
             begins = parent.on_started if config.reports_starts else None
             child_server = ChildServer(
-                server, config, host.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap
+                server,
+                config,
+                host.now,
+                yields=parent.on_yielded,
+                begins=begins,
+                on_cleanup=parent.on_cleanup,
+                ring=ring,
+                wrap=wrap,
             )
             return server, child_server
 

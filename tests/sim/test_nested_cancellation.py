@@ -8,6 +8,8 @@ import pytest
 
 import palm
 from palm.errors import DeadlineExpired, HandlerFailed, PalmError
+from palm.runtime.user_code.declarations.options import Options, set_options
+from palm.sim.user_code.processes.children import SimChild
 from palm.testing import simulate
 
 SEEN: list[tuple[str, float]] = []
@@ -39,6 +41,10 @@ class Leaf(palm.RegisteredServer):
     def lines(self, name: str) -> Iterator[str]:
         yield self.work(name)
 
+    def slow(self, name: str) -> str:
+        time.sleep(1)
+        return name
+
     def quick(self, name: str) -> str:
         note(name)
         return name
@@ -51,7 +57,7 @@ class Callers:
         try:
             return self.call(*route.split(" ", 1), returns=str)
         finally:
-            self.call("leaf.quick", "cleaned up")
+            self.call("leaf.quick", self.call("leaf.slow", "cleaned up"))
 
     @palm.function(concurrency=2, retries=2)
     def threaded(self, route: str) -> str:
@@ -65,7 +71,7 @@ class Callers:
         try:
             return await self.acall(*route.split(" ", 1), returns=str)
         finally:
-            await self.acall("leaf.quick", "cleaned up")
+            await self.acall("leaf.quick", await self.acall("leaf.slow", "cleaned up"))
 
     @palm.function(concurrency=2, retries=2)
     async def limited(self, route: str) -> str:
@@ -149,6 +155,27 @@ def test_cancellation_reaches_every_depth_and_clean_up_still_runs(outer: str, in
 def test_only_what_the_function_waits_for_is_cancelled(function: str, payload: object, expected: list[str]) -> None:
     cancel_after_a_while(f"outer.{function}", payload)
     assert events() == expected
+
+
+def test_call_that_shares_its_process_is_not_interrupted_while_it_cleans_up(monkeypatch) -> None:
+    """Only Java can interrupt a thread, so this records the request for it."""
+    start_call = SimChild.start_call
+
+    def start_recorded_call(*arguments):
+        cancel = start_call(*arguments)
+        return lambda interrupts: note("interrupt") if interrupts else cancel(False)
+
+    def shared(self, route: str) -> str:
+        try:
+            return Callers.plain(self, route)
+        finally:
+            time.sleep(10)
+
+    set_options(shared, Options(process=True, shares_process=True, concurrency=2))
+    monkeypatch.setattr(Outer, "shared", shared, raising=False)
+    monkeypatch.setattr(SimChild, "start_call", start_recorded_call)
+    cancel_after_a_while("outer.shared", "leaf.work deep")
+    assert events() == ["deep started", "cancel", "deep cancelled", "cleaned up", "interrupt"]
 
 
 class News(palm.RegisteredServer):

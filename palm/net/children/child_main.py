@@ -138,7 +138,10 @@ class ChildMain:
             log_to_parent(handler, keep_others=self._keeps_logging)
             on_begin = partial(self.channel.send_event, "started") if self._config.reports_starts else None
             yields = partial(self.channel.send_event, "yielded")
-            child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=on_begin)
+            on_cleanup = partial(self.channel.send_event, "cleanup")
+            child_server = ChildServer(
+                server, self._config, time.monotonic_ns, yields=yields, begins=on_begin, on_cleanup=on_cleanup
+            )
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
             # Replace any handlers that `on_start` has added, because the parent has them too.

@@ -270,6 +270,8 @@ class ExternalAdapter:
 
         if context is not None:
             context.nested_calls = {context.index: self._nested_calls[context.batch.header.target.function]}
+            if context.is_cancelled():
+                parent.on_cleanup(context.batch.header, context.batch.sequences[context.index])
 
         async def answer() -> None:
             CURRENT.set(context)

@@ -18,7 +18,7 @@ from palm.core.message import Header, JobId
 from palm.observe.log_ring import RING, LogRing, store_record
 from palm.ports.child import Child, ChildConfig, MarkCallback, StartChild
 from palm.ports.host import Host
-from palm.runtime.children.concurrent_call import ConcurrentCall
+from palm.runtime.children.concurrent_call import CLEANUP_NS, NOTICE_CANCELLATION_NS, ConcurrentCall
 from palm.runtime.children.queue import ChildBatch
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.results.routing import ResultStream
@@ -43,14 +43,6 @@ taken back, so that other child processes can run them.
 LONG_CALL_NS = 1_000_000_000
 """Once a call has run for this long, the instance is reported as busy. If the result of such a long call is no longer
 needed, the child process that runs the call is killed.
-"""
-
-NESTED_CLEANUP_NS = 300_000_000
-"""How long a cancelled function has to cancel its nested calls, before its child process is killed."""
-
-GENERATOR_CLEANUP_NS = 5_000_000_000
-"""How long a cancelled streaming generator may take to reach its next `yield` and run its `finally` blocks, before its
-child process is killed. That cleanup often includes a request to a database or another server.
 """
 
 
@@ -337,11 +329,13 @@ class _PooledChild:
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
         """The time at which the child process was notified that its current call is cancelled."""
+        self._is_cleaning_up = False
         self._streams: dict[tuple[JobId, int], ResultStream] = {}
         """The objects that receive the results that this child process streams, by job and message id."""
 
     def assign(self, work: ChildBatch) -> None:
         self.work, self.active_at, self.cancelled_at = work, self._pool.now(), None
+        self._is_cleaning_up = False
         self._pool.watch_long_calls()
         self.child.submit(work.function, work.messages, work.sizes)
         work.on_assigned(self.kill)
@@ -363,7 +357,7 @@ class _PooledChild:
         A generator stops at its next `yield`, and a function that waits for a nested call stops at once. Killing the
         process instead would make the next call wait for a new process to start.
         """
-        grace_ns = GENERATOR_CLEANUP_NS if self._streams else NESTED_CLEANUP_NS
+        grace_ns = CLEANUP_NS if self._streams or self._is_cleaning_up else NOTICE_CANCELLATION_NS
         return self.cancelled_at is not None and now < self.cancelled_at + grace_ns
 
     def withdraw_unstarted(self) -> None:
@@ -420,6 +414,11 @@ class _PooledChild:
         for message in messages:
             if message in self._streams:
                 self._streams.pop(message).end()
+
+    def on_cleanup(self, header: Header, sequence: int) -> None:
+        self._is_cleaning_up = True
+        for call in self.calls:
+            call.is_cleaning_up |= (header.job, sequence) in call.messages
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._pool.marks(name, header, sequence)

@@ -26,6 +26,7 @@ from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
 YieldCallback = Callable[[Header, int, int, bytes], None]
+CleanupCallback = Callable[[Header, int], None]
 
 
 class _ParentStream:
@@ -48,14 +49,22 @@ class _ParentStream:
 
 
 class _ChildInvocation(Invocation):
-    __slots__ = ("_is_cancelled",)
+    __slots__ = ("_is_cancelled", "_on_cleanup")
 
-    def __init__(self, effect: Invoke, outcomes: Outcomes, is_cancelled: Callable[[], bool]) -> None:
+    def __init__(
+        self, effect: Invoke, outcomes: Outcomes, is_cancelled: Callable[[], bool], on_cleanup: CleanupCallback
+    ) -> None:
         super().__init__(effect, outcomes)
         self._is_cancelled = is_cancelled
+        self._on_cleanup: CleanupCallback | None = on_cleanup
 
     def is_cancelled(self, index: int) -> bool:
-        return self._is_cancelled()
+        if not self._is_cancelled():
+            return False
+        if (on_cleanup := self._on_cleanup) is not None:
+            self._on_cleanup = None
+            on_cleanup(self.effect.batch.header, self.effect.batch.sequences[index])
+        return True
 
 
 class ChildServer:
@@ -69,14 +78,17 @@ class ChildServer:
         *,
         yields: YieldCallback | None = None,
         begins: BeginCallback | None = None,
+        on_cleanup: CleanupCallback = lambda header, sequence: None,
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
         """Prepare to run the functions of `server` in this child process.
 
         The `yields` callback sends each streamed result to the parent process; None disables streaming. `ring` is the
-        buffer for recent log records, or None if this process does not store them.
+        buffer for recent log records, or None if this process does not store them. `on_cleanup` is called when a
+        function first sees that it is cancelled.
         """
+        self._on_cleanup = on_cleanup
         hooks = hooks_of(server)
         names = [name for name in config.functions if name not in hooks]
         methods = functions_of(server, names) if names else {}
@@ -107,5 +119,5 @@ class ChildServer:
         """
         invoke_id, batch = messages
         expires = None if batch.remaining is None else self._outcomes.now() + batch.remaining
-        invocation = _ChildInvocation(Invoke(invoke_id, batch, expires), self._outcomes, is_cancelled)
+        invocation = _ChildInvocation(Invoke(invoke_id, batch, expires), self._outcomes, is_cancelled, self._on_cleanup)
         return [RunningMessage(invocation, index, batch.tries + 1) for index in range(len(batch))]
