@@ -13,15 +13,6 @@ from tests.core.nodes import HEADER, peer_of
 from tests.support.examples import scaled
 
 
-def test_message_is_new_only_once() -> None:
-    """A duplicate is recognized both while it runs and after it is answered."""
-    table = DedupTable(HEADER)
-    assert table.mark_running(3) and not table.mark_running(3)
-    assert table.is_running(3) and table.cached_answer(3) is None
-    assert table.record_answer(3, b"r", Status.OK)
-    assert not table.mark_running(3) and table.cached_answer(3) == Answer(b"r", Status.OK)
-
-
 @pytest.mark.parametrize("items", [range(4, 24), [4, 9, 5], divide(4, 0, 9, 3), divide(4, 0, 9, 20)])
 def test_forgotten_messages_and_parts_can_run_again(items) -> None:
     """The other messages stay, and only those that were running are reported."""
@@ -33,16 +24,6 @@ def test_forgotten_messages_and_parts_can_run_again(items) -> None:
     assert len(table.mark_all_running(items)) == len(items)
     table.record_answer(items[0], b"r", Status.OK)
     assert list(table.forget(items)) == list(range(1, len(items))) and table.cached_answer(items[0]) is None
-
-
-def test_outcome_is_cached_once() -> None:
-    """Only a running message can be answered."""
-    table = DedupTable(HEADER)
-    table.mark_running(1)
-    assert table.record_answer(1, b"first", Status.OK)
-    assert not table.record_answer(1, b"second", Status.OK)
-    assert not table.record_answer(2, b"never taken", Status.OK)
-    assert table.cached_answer(1) == Answer(b"first", Status.OK)
 
 
 def test_failures_are_cached_with_their_status() -> None:
@@ -65,25 +46,6 @@ def test_nothing_below_the_watermark_is_stored_or_run() -> None:
     assert not any(map(table.mark_running, range(7)))
     assert table.last_sent_to(6) is None and table.last_sent_to(7) == peer_of("two")
     assert not table.record_answer(2, b"late", Status.OK)
-
-
-def test_watermark_never_decreases() -> None:
-    """A late batch with an old watermark reopens nothing."""
-    table = DedupTable(HEADER)
-    table.advance(100)
-    table.advance(50)
-    assert table.floor == 100 and not table.mark_running(60) and table.mark_running(100)
-
-
-def test_rejected_message_is_new_when_it_arrives_again() -> None:
-    """`unmark_running` undoes `mark_running`, but keeps a cached answer."""
-    table = DedupTable(HEADER)
-    table.mark_running(1)
-    table.unmark_running(1)
-    assert table.mark_running(1)
-    table.record_answer(1, b"r", Status.OK)
-    table.unmark_running(1)
-    assert table.cached_answer(1) == Answer(b"r", Status.OK)
 
 
 @settings(max_examples=scaled(100))

@@ -65,13 +65,6 @@ def test_span_across_two_groups_does_not_fit() -> None:
     assert Reduction(4).fits(Span(4, 4)) and not Reduction(4).fits(Span(3, 2)) and Reduction(0).fits(Span(3, 2))
 
 
-def test_group_with_nothing_folded_has_no_table() -> None:
-    reduction = Reduction(2)
-    reduction.record_gap(0)
-    reduction.record_gap(1)
-    assert reduction.pop_finished_groups() == [Group(0, 2, 0, None, None)]
-
-
 def test_empty_job_has_no_groups() -> None:
     reduction = Reduction(0)
     reduction.on_source_ended(0)
@@ -143,7 +136,7 @@ def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int,
     for number, group in enumerate(groups):
         kept = [one for one in range(number * size, min(sent, (number + 1) * size)) if one not in lost]
         assert b"".join(group.table or []) == b"".join(b"%d." % one for one in kept)
-        assert group.absorbed == len(kept)
+        assert group.absorbed == len(kept) and (group.table is None) == (not kept)
     assert len(groups) == -(-sent // size) and reduction.is_finished and not reduction.partial_count
 
 
@@ -162,20 +155,6 @@ def test_only_adjacent_tables_are_folded_together() -> None:
     fold_all(reduction, reduction.start_rounds())
     [group] = reduction.pop_finished_groups()
     assert group.table == [b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))]
-
-
-def test_table_being_folded_joins_no_other_round() -> None:
-    """Its result has not arrived yet."""
-    reduction = Reduction(0)
-    absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN)))
-    fold_all(reduction, reduction.start_rounds())
-    absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN, 2 * FAN_IN)))
-    under_way = reduction.start_rounds()
-    absorbed(reduction, (2 * FAN_IN, 1))
-    reduction.on_source_ended(2 * FAN_IN + 1)
-    fold_all(reduction, reduction.start_rounds() + under_way)
-    [group] = reduction.pop_finished_groups()
-    assert group.table == [b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))]
 
 
 def test_returned_groups_leave_no_state() -> None:

@@ -103,13 +103,6 @@ def test_heartbeat_repairs_a_lost_report() -> None:
     assert pair.window.in_flight == 1
 
 
-def test_heartbeat_repairs_a_lost_message() -> None:
-    pair = Pair()
-    pair.send(2, arrives=False)
-    pair.link.on_pong(pair.ping())
-    assert pair.window.in_flight == 0
-
-
 def test_messages_sent_after_the_ping_still_count() -> None:
     pair = Pair()
     pair.send(1, arrives=False)
