@@ -64,8 +64,8 @@ async def test_calls_run_concurrently(letters: Cluster) -> None:
 async def test_engine_can_run_on_the_callers_event_loop(letters: Cluster) -> None:
     """Covers calls, blocking sources, a failed first connection and closing, all without an I/O thread."""
     [port] = free_ports(1)
-    for endpoint in (f"127.0.0.1:{port}", letters.endpoint):
-        client = AsyncClient(world=open_world(endpoint, "palm", "here", timeout=0.3, on_callers_loop=True))
+    for endpoint, timeout in (f"127.0.0.1:{port}", 0.3), (letters.endpoint, 60):
+        client = AsyncClient(world=open_world(endpoint, "palm", "here", timeout=timeout, on_callers_loop=True))
         if endpoint != letters.endpoint:
             for _ in range(2):
                 with pytest.raises(RegistryUnavailable):

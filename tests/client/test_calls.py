@@ -33,6 +33,11 @@ class Holding(Letters):
             while os.path.exists(path):
                 time.sleep(0.01)
         return path
+
+    def wait_for(self, path):
+        while not os.path.exists(path):
+            time.sleep(0.01)
+        return path
 """
 
 
@@ -106,11 +111,14 @@ def test_lease_is_renewed_between_calls_and_during_one(client: Client) -> None:
     assert client.call("letters.echo", b"x") == b"x"
 
 
-def test_timed_out_call_does_not_affect_the_next(client: Client) -> None:
+def test_timed_out_call_does_not_affect_the_next(client: Client, tmp_path: Path) -> None:
     """The late answer is dropped, and is not given to another caller."""
+    marker = tmp_path / "released"
     for _ in range(3):
+        marker.unlink(missing_ok=True)
         with pytest.raises(WaitTimeout):
-            client.call("letters.doze", b"0.2", timeout=0.05)
+            client.call("letters.wait_for", bytes(marker), timeout=0.05)
+        marker.touch()
         assert client.call("letters.echo", b"mine") == b"mine"
 
 

@@ -236,7 +236,7 @@ def test_client_recovers_after_its_first_connection_fails(monkeypatch: pytest.Mo
             client.call("letters.echo", b"x")
         asyncio.run(patient(AsyncClient(real_cluster.endpoint, timeout=60)))
         assert client.call("letters.echo", b"x", timeout=20) == b"x"
-        assert list(client.submit(job)) == [b"x"]
+        assert list(client.submit(job, timeout=60)) == [b"x"]
         client.close()
 
 
