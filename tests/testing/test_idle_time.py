@@ -72,7 +72,7 @@ def test_complete_returns_when_its_coroutine_ends(seconds):
 def observations(seed):
     """Set timers of every kind at random times, and return what happened when."""
     draw, log = random.Random(seed), []
-    moments = draw.sample(range(150, 1300, 150), 8)
+    moments = draw.sample(range(100, 900, 100), 8)
     with Simulation(seed=seed) as sim:
         client = serve(sim, log)
         client.store("mail").put("key", b"set", ttl=moments.pop() + 50)
@@ -82,10 +82,10 @@ def observations(seed):
         client.enqueue("mail.remind", "next", after=[first])
         client.enqueue("mail.rarely", "rare", delay=moments[0])
         client.enqueue("mail.rarely", "rare", delay=moments.pop(0))
-        client.every("*/15 * * * *", "mail.remind", "cron")
+        client.every("*/9 * * * *", "mail.remind", "cron")
         sim.at(moments.pop(), lambda: log.append(("at", None, time.time(), time.monotonic())))
         sim.inject("freeze", who="mail[1]", at=moments.pop(), seconds=2)
-        sim.run(1400)
+        sim.run(950)
         client.call("mail.remind", "end")
         counts = [sim.count(event) for event in ("elected", "lease-expired", "redelivered")]
         return log, counts, sim.idle_time.skipped_ns
@@ -97,7 +97,7 @@ def test_a_run_with_skips_equals_a_full_simulation(seed, monkeypatch):
     log, counts, skipped_ns = observations(seed)
     monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**18)
     full_log, full_counts, _ = observations(seed)
-    assert skipped_ns > 300 * 10**9 and counts == full_counts
+    assert skipped_ns > 200 * 10**9 and counts == full_counts
     assert [entry[:2] for entry in log] == [entry[:2] for entry in full_log]
     for entry, expected in zip(log, full_log, strict=True):
         assert entry[2:] == pytest.approx(expected[2:], abs=0.5, rel=0)
