@@ -298,3 +298,27 @@ class PartlyBroken(palm.RegisteredServer):
     @palm.rpc
     def look_up(self, currency: str) -> float:
         return {"EUR": 1.0}[currency]
+
+
+class HttpClients(palm.RegisteredServer):
+    """Correct. The port is not one of HTTP's usual ports, and the asynchronous clients connect from another task."""
+
+    url = f"https://127.0.0.1:{PORT}/rates"
+
+    @palm.rpc
+    def with_requests(self) -> dict:
+        return import_module("requests").get(self.url).json()
+
+    @palm.rpc
+    def with_httpx(self) -> dict:
+        return import_module("httpx").get(self.url).json()
+
+    @palm.rpc
+    async def with_async_httpx(self) -> dict:
+        async with import_module("httpx").AsyncClient() as client:
+            return (await client.get(self.url)).json()
+
+    @palm.rpc
+    async def with_aiohttp(self) -> dict:
+        async with import_module("aiohttp").ClientSession() as session, session.get(self.url) as response:
+            return await response.json()

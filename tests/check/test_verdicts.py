@@ -112,3 +112,9 @@ def test_example_call_makes_a_function_checkable(check_server):
 def test_budget_that_reaches_nothing_is_not_a_pass(check_server):
     done = check_server("LostMail", "--max-runs=2")
     assert done.returncode == 2 and "not checked: register: the budget ended" in done.stdout
+
+
+@pytest.mark.parametrize("client", ["async_httpx", long("aiohttp"), long("httpx"), long("requests")])
+def test_http_client_reaches_the_stub_at_any_port(check_server, client):
+    done = check_server("HttpClients", "--call", f"with_{client}", "{}", "--replay", "0")
+    assert done.returncode == 0 and "not checked" not in done.stdout, done.stdout + done.stderr

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
+
 from palm.sim.services.service import Directory
 from palm.sim.user_code.unsupported.refusals import DATABASE, NO_NETWORK, POSTGRES
 from palm.sim.user_code.user_files import calling_packages
@@ -14,12 +16,21 @@ _KINDS_BY_CLIENT = {
     "redis": "redis",
 }
 _KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "redis", 3306: "sql", 5432: "postgres"}
+INHERITED_KIND: ContextVar[str | None] = ContextVar("palm.sim.client_kind", default=None)
+"""The `client_kind` of the code that created the current asyncio task. httpx connects in a task that only has anyio on
+its stack.
+"""
+
+
+def client_kind() -> str | None:
+    """Return the kind of service that the calling client library talks to, or None if no known library is calling."""
+    kinds = (_KINDS_BY_CLIENT[package] for package in calling_packages() if package in _KINDS_BY_CLIENT)
+    return next(kinds, INHERITED_KIND.get())
 
 
 def wanted_kind(port: int) -> str | None:
     """Return the kind of service that the calling code expects, judging by its client library or else by the port."""
-    client_kinds = (_KINDS_BY_CLIENT[package] for package in calling_packages() if package in _KINDS_BY_CLIENT)
-    return next(client_kinds, _KINDS_BY_PORT.get(port))
+    return client_kind() or _KINDS_BY_PORT.get(port)
 
 
 def no_service_at(host: str, port: int, directory: Directory | None) -> str:

@@ -20,6 +20,7 @@ from typing import Any, TypeVarTuple, Unpack
 from palm.ports.host import Timer
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets
+from palm.sim.services.advice import INHERITED_KIND, client_kind
 from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess, silence_finalizers
@@ -158,6 +159,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         if context is None and self._scheduler.observers:  # a library may send a request from a task of its own
             context = copy_context()
             context.run(INHERITED.set, current_origin())
+            context.run(INHERITED_KIND.set, client_kind())
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
         self._tasks[task] = None
         task.add_done_callback(self._forget)
