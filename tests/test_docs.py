@@ -12,9 +12,10 @@ from functools import cache
 from io import StringIO
 from itertools import chain
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
+import numpy
 import pytest
 
 import palm
@@ -105,10 +106,21 @@ RUN = [
     "store",
     "how-to",
     "load",
+    "models",
     "from-pylm",
     "from-celery-dask-ray",
 ]
 """Pages whose `python` blocks are run in order, in one namespace. Blocks marked `py` are only compiled."""
+
+
+class FakeModel:
+    """Stands in for the model of models.md, which would need torch and a download."""
+
+    def __init__(self, name: str) -> None:
+        pass
+
+    def encode(self, texts: list[str], show_progress_bar: bool) -> numpy.ndarray:
+        return numpy.zeros((len(texts), 384), "float32")
 
 
 def expected_values(text: str) -> dict[int, object]:
@@ -133,6 +145,7 @@ def test_examples_return_the_values_in_their_comments(name: str) -> None:
     checked = 0
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=1) as sim:
         patch.setitem(sys.modules, module.__name__, module)
+        patch.setitem(sys.modules, "sentence_transformers", SimpleNamespace(SentenceTransformer=FakeModel))
         space["client"] = sim.client(timeout=60)
         for text in blocks(page, "python"):
             values = expected_values(text)
@@ -178,8 +191,10 @@ def test_examples_of_the_testing_page_pass() -> None:
     space: dict[str, Any] = {"__name__": "docs_testing"}
     for text in blocks(ROOT / "docs" / "testing.md", "python"):
         exec(text.replace("@explore", "@explore(budget_s=0.3)"), space)
-    space["test_every_vote_counts_once"]()
-    space["test_nothing_is_lost_when_an_instance_dies"]()
+    tests = [test for name, test in space.items() if name.startswith("test_")]
+    assert len(tests) == 3
+    for test in tests:
+        test()
 
 
 def test_example_of_the_page_on_simulated_services_passes() -> None:

@@ -4,24 +4,17 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shlex
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from palm.process.palm_command import environment
-from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 from tests.support.forking_cluster import forking_cluster
-from tests.support.users_project import PYTEST
+from tests.support.pages import DOCS, code_blocks, file_name, matches, start
 
-PAGE = Path(__file__).parents[1] / "docs" / "getting-started.md"
-BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
+BLOCKS = code_blocks((DOCS / "getting-started.md").read_text(encoding="utf-8"))
 COMMANDS = [line for kind, text in BLOCKS if kind == "sh" for line in text.splitlines()]
 OUTPUTS = {
     command.strip(): output
@@ -39,7 +32,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("shop")
     for kind, text in BLOCKS:
         if kind == "python":
-            (folder / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+            (folder / file_name(text)).write_text(text, encoding="utf-8")
     return folder
 
 
@@ -62,22 +55,8 @@ def serve(running: Cluster, folder: Path, command: str, instances: int) -> Runni
     return server
 
 
-def start(command: str, folder: Path, running: Cluster) -> subprocess.Popen[str]:
-    program, *arguments = shlex.split(command)
-    module = {"python": [], "pytest": ["-c", PYTEST]}.get(program, ["-m", program])
-    return forked.Popen(
-        [sys.executable, *module, *arguments],
-        cwd=folder,
-        env={**environment(), "PALM_ETCD": running.endpoint},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-
-
 def assert_shown(command: str, output: str) -> None:
-    pattern = ".*".join(re.escape(part.strip()) for part in OUTPUTS[command].split("..."))
-    assert re.fullmatch(pattern, output.strip(), re.DOTALL), f"{command}\n{output}"
+    assert matches(OUTPUTS[command], output), f"{command}\n{output}"
 
 
 def pids(running: Cluster) -> set[int]:

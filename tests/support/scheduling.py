@@ -34,6 +34,7 @@ SLOWEST = (
     "tests/test_examples.py",
     "tests/test_tutorial.py",
     "tests/test_getting_started.py",
+    "tests/test_guides.py",
     "tests/tasks/test_real",
     "tests/test_docs.py",
     "tests/typing/",
