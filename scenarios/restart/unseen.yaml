@@ -13,6 +13,8 @@ world:
     between: {run: "../../examples/text/clean.py:Clean", hosts: [three], instances: 2, service: {lognormal: {p50: 4ms, p99: 20ms}}}
 links:
   - {between: "* <-> *", delay: 50us}
+  - {between: "edge <-> one", delay: 30ms}   # so that messages are on their way when the drain starts
+  - {between: "three <-> one", delay: 30ms}
 load:
   - {id: main, client: edge, route: [twice.line, between.line, twice.line], messages: {count: 400, payload: words}, rate: 100/s}
   - {id: once, client: edge, route: [twice.line, between.line, twice.line], messages: {count: 400, payload: words}, rate: 100/s, at_most_once: true}
