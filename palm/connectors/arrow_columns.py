@@ -66,12 +66,15 @@ class ColumnSurvey:
             typed_value(list(values), [column_type]), "json" if column_type == "json[text]" else column_type
         )
 
-    def field(self, name: str, *, is_final: bool) -> ArrowField:
-        """Return the column's field. Unless `is_final` is set, its type leaves room for the values of later files."""
+    def field(self, name: str, *, is_final: bool, is_dict: bool = False) -> ArrowField:
+        """Return the column's field. Unless `is_final` is set, its type leaves room for the values of later files.
+
+        With `is_dict`, the keys of the values are data and not fields, so no value may gain the keys of another.
+        """
         column_type = self._column_type
         try:
             if is_final or column_type not in ("json", MIXED):
-                return pyarrow.field(name, self._type(is_final, is_exact=column_type == "json"))
+                return pyarrow.field(name, self._type(is_final, is_exact=is_dict or column_type == "json"))
         except NoCommonType:
             pass
         is_json = column_type == "json" or column_type != MIXED and self._kinds <= {"list", "struct", "map"}

@@ -164,7 +164,13 @@ class FileSink:
     ) -> None:
         has_warned = bool(self._csv.formula)
         write = partial(
-            write_file, format=self._format, parts=parts, types=types, csv=self._csv, open_existing=open_existing
+            write_file,
+            format=self._format,
+            parts=parts,
+            types=types,
+            csv=self._csv,
+            open_existing=open_existing,
+            dicts=self._job.types.dict_columns() if self._job.types else (),
         )
         open_file = partial(self._location.open_for_writing, name, self._scratch, compress_as=compress_as)
         try:

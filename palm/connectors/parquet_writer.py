@@ -6,7 +6,7 @@ import io
 import logging
 import zlib
 from itertools import chain
-from typing import Any, BinaryIO, Callable, Iterable, NamedTuple
+from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
@@ -27,16 +27,19 @@ Batches = Iterable[tuple[Rows, ColumnType]]
 _ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 17, 16 << 20
 
 
-def choose_schema(batches: Batches, *, is_final: bool = True) -> Schema:
+def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[str] = ()) -> Schema:
     """Return a schema that holds all the rows. A column whose values have no common type becomes text.
 
-    Unless `is_final` is set, the types leave room for the rows of later files.
+    Unless `is_final` is set, the types leave room for the rows of later files. `dicts` are the columns that have the
+    hint `dict`.
     """
     columns: dict[str, ColumnSurvey] = {}
     for rows, types in batches:
         for name in dict.fromkeys(chain.from_iterable(rows)):
             columns.setdefault(name, ColumnSurvey()).add([row.get(name) for row in rows], _at(types, name))
-    return pyarrow.schema(column.field(name, is_final=is_final) for name, column in columns.items())
+    return pyarrow.schema(
+        column.field(name, is_final=is_final, is_dict=name in dicts) for name, column in columns.items()
+    )
 
 
 def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
@@ -120,7 +123,7 @@ class FolderSchema:
         """Return a schema for the rows, with all columns of the function's return hint."""
         declared = self._job.types.declared_columns() if self._job.types else {}
         # A field with the hint `dict` can have any keys, whichever the source's rows have had so far.
-        free: dict[str, ColumnType] = {name: "json" for name, column_type in declared.items() if column_type == "json"}
+        free: dict[str, ColumnType] = dict.fromkeys(self._job.types.dict_columns() if self._job.types else (), "json")
         typed = ((rows, types | free if isinstance(types, dict) else types) for rows, types in batches)
         schema = choose_schema(typed, is_final=False)
         if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object

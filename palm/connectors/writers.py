@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from collections import deque
 from itertools import chain, islice
-from typing import BinaryIO, Callable, ContextManager, Iterable, Iterator, Sequence
+from typing import BinaryIO, Callable, Container, ContextManager, Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -73,12 +73,13 @@ def write_file(
     csv: CsvWriter,
     open_existing: Opener | None = None,
     may_restart: bool = False,
+    dicts: Container[str] = (),
 ) -> None:
     """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
     records in `parts`.
 
     `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
-    files get a column for every field that occurs in any record.
+    files get a column for every field that occurs in any record. `dicts` are the fields with the hint `dict`.
 
     With `may_restart`, a CSV file is written in one pass, with the columns of its first rows. If a later row has
     another field, NewColumn is raised, and the caller must discard the file.
@@ -93,7 +94,7 @@ def write_file(
     if format == "parquet":
         from palm.connectors.parquet_writer import choose_schema, write_parquet  # imports pyarrow
 
-        write_parquet(file, choose_schema(parquet_batches()), parquet_batches())
+        write_parquet(file, choose_schema(parquet_batches(), dicts=dicts), parquet_batches())
     elif format != "csv":
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:

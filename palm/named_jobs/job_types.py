@@ -96,6 +96,10 @@ class JobTypes:
         """Return the fields of the last function's return hint."""
         return self._declared if isinstance(self._declared, dict) else {}
 
+    def dict_columns(self) -> list[str]:
+        """Return the fields of the last function's return hint that can have any keys."""
+        return [name for name, column_type in self.declared_columns().items() if column_type == "json"]
+
     def has_untyped_results(self) -> bool:
         """Whether the results may have columns whose types the last function does not declare."""
         return _is_untyped(self._declared)

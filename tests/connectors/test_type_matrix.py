@@ -57,7 +57,7 @@ KNOWN_TRAPS = {
     "data": [b"\x89PNG", b"abcd", b""],
     "instant": [datetime(2024, 1, 2, tzinfo=UTC)],
     "span": [timedelta(-1, 3.5), timedelta(0)],
-    "document": [{}],
+    "document": [{}, {"a": None}, {"b": 1}],
 }
 TABLES = st.fixed_dictionaries({name: st.lists(one, min_size=1, max_size=4) for name, one in VALUES.items()}).filter(
     lambda table: len(table["count"]) > 1  # skips Hypothesis's first example, whose zeros are among the known traps
@@ -225,6 +225,8 @@ def check_table(source, function, table, client, postgres, tmp_path):
             is_untyped = source == "jsonl" and not is_hinted and column in TEXT_COLUMNS["jsonl"]
             is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink, column) == ("parquet", "document")
             arrived = parse(column, row[column]) if is_text else row[column]
+            if (sink, column) == ("parquet", "document") and not is_hinted and isinstance(row[column], dict):
+                value = dict.fromkeys(arrived) | value  # an untyped object is a record, and a missing field is NULL
             assert type(arrived) is type(value), (sink, column, arrived)
             assert arrived == value or arrived != arrived and value != value, (sink, column)
             assert {row[other] for other in COLUMNS if other != column} <= {"" if sink == "csv" else None}, sink
