@@ -20,7 +20,7 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
         server: The server class, or a function without arguments that returns a server. A function needs `name`.
         name: The name that clients use. By default, `SomeServer` is named `some_server`.
         functions: The names of the methods to serve. Defaults to all public methods that the class defines and
-            that take one payload.
+            that take one payload or have `@palm.rpc`.
 
     Example:
         if __name__ == "__main__":

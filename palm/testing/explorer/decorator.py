@@ -53,7 +53,7 @@ def explore(
     """Run a test many times, injecting a fault at each point where its servers perform I/O or wait.
 
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
-    commits, requests, file writes, store operations, calls and awaits of the servers. For durable (named) jobs, the
+    commits, requests, file writes, store operations, calls and awaits of the servers. For named jobs, the
     first run also records each commit to the job journal, each read of input and each write of output. Each later run
     injects one fault at one of the recorded operations, or changes the random timing. If time remains after every
     single fault has been tried, the test is run with two faults at a time. The first failure is raised with an

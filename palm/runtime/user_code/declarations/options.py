@@ -149,13 +149,13 @@ def function(
     Args:
         given: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all
-            attempts fail, the caller gets the last error.
+            tries fail, the caller gets the last error.
         backoff: Seconds before the first retry. The delay doubles for each further retry, and is shortened by
             up to a quarter at random.
         max_backoff: The longest delay in seconds. By default it is 60 or `backoff`, whichever is larger.
         retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if `TimeoutError` itself
             is listed.
-        timeout: Seconds that one attempt may take. When the timeout expires, an `async def` function is cancelled and
+        timeout: Seconds that one try may take. When the timeout expires, an `async def` function is cancelled and
             a child process is killed. A `def` function cannot be interrupted, so its message fails and its late result
             is discarded. If a function has still not returned after a further grace period, its instance is reported
             as hung. The grace period equals the timeout, but is at least 5 and at most 60 seconds.
