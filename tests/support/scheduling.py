@@ -36,6 +36,7 @@ SLOWEST = (
     "tests/test_getting_started.py",
     "tests/test_guides.py",
     "tests/tasks/test_real",
+    "tests/named_jobs/test_real.py",
     "tests/test_docs.py",
     "tests/typing/",
     *(f"tests/{name}/" for name in ("django", "process", "connectors", "net", "browser", "conformance", "hosts")),
