@@ -24,6 +24,8 @@ from hypothesis.extra import numpy as arrays
 from palm.client_core.payloads import ResultDecoder, encoded_payload
 from palm.payloads.codecs import BadPayload, codec_of, encode_value, form_of
 from palm.payloads.json_codec import json_codec
+from palm.runtime.user_code.declarations.type_hints import with_codec
+from palm.runtime.user_code.results.routing import RefusedResult
 from tests.support.examples import scaled
 
 
@@ -376,3 +378,29 @@ def test_a_flat_dataclass_is_encoded_like_any_other(row: Flat, changes: dict[str
             return type(error)
 
     assert encoded(Flat) == encoded(CheckedFlat)
+
+
+@settings(max_examples=scaled(60))
+@given(
+    st.sampled_from([Flat, Order, int, bool, str, list[int], dict[str, int], int | None]),
+    st.sampled_from([b"1", b"x"]),
+    st.sampled_from([None, 1, 10**30, True, 1.0, "x", [1], ["x"], {"a": 1}, Flat(1, 1.0, ""), Flat(1, 1, ""), Order()]),
+)
+def test_a_plain_function_is_wrapped_like_an_async_one(hint: Any, payload: bytes, value: Any) -> None:
+    def plain(number):
+        return value
+
+    async def awaited(number):
+        return value
+
+    def outcome(function: Any) -> Any:
+        function.__annotations__ = {"number": int, "return": hint}
+        try:
+            result = with_codec(function, "f")(payload)
+            return result.send(None) if function is awaited else result
+        except StopIteration as stop:
+            return stop.value
+        except RefusedResult as refused:
+            return repr(refused), vars(refused)
+
+    assert outcome(plain) == outcome(awaited)
