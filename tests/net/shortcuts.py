@@ -54,7 +54,7 @@ def install(patch) -> None:
 
     def share_table(call, previous):
         continue_from(call, previous)
-        return call._folding is previous._folding
+        return call._shared is previous._shared
 
     def call_on_loop(self, callback):
         is_flush = getattr(callback, "__name__", "") == "deliver"

@@ -86,6 +86,15 @@ def test_large_table_waits_for_the_next_messages(fault: str, monkeypatch: pytest
     assert fault or spans == [range(1), range(1, 13), range(14, 60)]
 
 
+def test_waiting_table_is_not_sent_while_a_later_batch_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each batch is already queued when the previous one ends, and takes longer than a table waits."""
+    monkeypatch.setattr(fold, "MIN_KEYS_TO_WAIT", 3)
+    with simulate(Vocabulary, name="letters", seed=1, service_s=0.002) as sim:
+        sim.serve(Concatenate, name="join", service_s=0.03)
+        results = list(sim.client().map([b"%d" % n for n in range(12)], ["letters.of", "join.both"]))
+    assert results == [b"".join(b"%c%d," % (letter, n) for n in range(12)) for letter in b"abc"]
+
+
 class Uneven(RegisteredServer):
     def echo(self, message):
         time.sleep(0.03 if int(message) % 50 == 49 else 0.0005)

@@ -143,6 +143,7 @@ class Folding:
         self._code = code[:]  # a plain tuple is unpacked several times faster
         self._every = every
         self._limit_bytes = limit_bytes
+        self._open = PartialResult(0)
         self._next = self._stop = 0
         """The sequence number that would continue the last partial result, and the first that is too high for it."""
 
@@ -152,33 +153,13 @@ class Folding:
 
         Raises `UserCodeError`, and adds none of the payloads, if user code raises for this message alone.
         """
-        if sequence == self._next < self._stop:
-            partial = self.partials[-1]
-            size_bytes = len(payloads[0]) if len(payloads) == 1 else sum(map(len, payloads))
-            if (
-                partial.size_bytes <= self._limit_bytes
-                and partial.size_bytes + size_bytes <= PAYLOAD_CEILING_BYTES
-                and len(partial.values) < MAX_KEYS
-            ):
-                return self._add_to(partial, sequence, payloads)
-        self._start_partial(sequence, payloads)
-        return None
-
-    def open_keys(self, sequence: int) -> int:
-        """Return the number of keys in the partial result that would accept this message, if it is the only one."""
-        return len(self.partials[0].values) if len(self.partials) == 1 and sequence == self._next < self._stop else 0
-
-    def _start_partial(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        partial = PartialResult(sequence)
-        self._add_to(partial, sequence, payloads)
-        self.partials.append(partial)
-        self._stop = sequence + MAX_SPAN
-        if self._every:
-            self._stop = min(self._stop, (sequence // self._every + 1) * self._every)
-
-    def _add_to(
-        self, partial: PartialResult, sequence: int, payloads: Sequence[bytes]
-    ) -> dict[Key, UserCodeError] | None:
+        partial = self._open
+        if not (
+            sequence == self._next < self._stop
+            and partial.size_bytes + (len(payloads[0]) if len(payloads) == 1 else sum(map(len, payloads)))
+            <= PAYLOAD_CEILING_BYTES
+        ):
+            partial = PartialResult(sequence)
         function, key_of, check_first, checked_key, checked_value, max_value_bytes = self._code
         values, size_bytes, key_count = partial.values, partial.size_bytes, len(partial.values)
         replaced: dict[Key, bytes] = {}
@@ -221,9 +202,23 @@ class Folding:
             is_interruptible = False  # noqa: F841  # read from the stack
             partial.roll_back(replaced, key_count)
             raise UserCodeError(key, error) from error
-        partial.size_bytes, self._next = size_bytes, sequence + 1
+        if not partial.count:
+            self._start(partial)
         partial.count += 1
+        partial.size_bytes, self._next = size_bytes, sequence + 1
+        if size_bytes > self._limit_bytes or len(values) >= MAX_KEYS:
+            self._stop = 0
         return errors
+
+    def open_keys(self, sequence: int) -> int:
+        """Return the number of keys in the partial result that would accept this message, if it is the only one."""
+        return len(self._open.values) if len(self.partials) == 1 and sequence == self._next < self._stop else 0
+
+    def _start(self, partial: PartialResult) -> None:
+        self.partials.append(partial)
+        self._open, self._stop = partial, partial.first + MAX_SPAN
+        if self._every:
+            self._stop = min(self._stop, (partial.first // self._every + 1) * self._every)
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
@@ -249,9 +244,9 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
             continue
         try:
             values[target] = function(values[target], values[index])
-        except KeyboardInterrupt:  # as in `Folding._add_to`
+        except KeyboardInterrupt:  # as in `Folding.add`
             raise
-        except BaseException as error:  # as in `Folding._add_to`
+        except BaseException as error:  # as in `Folding.add`
             values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
     return tables.select(list(earliest.values()))
 

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Callable, NamedTuple, cast
 from weakref import ref
@@ -204,6 +205,18 @@ class RunningFold(Invocation, ABC):
         return sequences, payloads, statuses
 
 
+@dataclass(slots=True)
+class _SharedTables:
+    """The partial results of consecutive batches of one job."""
+
+    folding: Folding
+    calls: list[FoldCall]
+    """The unreported batches, in order. All are reported when the last has been handled."""
+    report_at: int | None = None
+    """When to stop waiting for another batch, or None if the tables are not waiting."""
+    has_timer: bool = False
+
+
 class FoldCall(RunningFold):
     """A reduction whose user functions run in the instance's own process instead of in child processes."""
 
@@ -213,7 +226,7 @@ class FoldCall(RunningFold):
         check_first = getattr(function, DECODER_ATTRIBUTE, None)
         checked_value = partial(_checked_value, self._limit)
         self._code = UserCode(function, reducing.key, check_first, _checked_key, checked_value, self._limit)
-        self._folding = Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes)
+        self._shared = _SharedTables(Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes), [self])
         self._first_sequence = effect.batch.sequences[self.order[0]]
         """The sequence number of the first message that has not been reported."""
         self._last_sequence = effect.batch.sequences[self.order[-1]]
@@ -221,8 +234,6 @@ class FoldCall(RunningFold):
         may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
         self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
         self._work = Work(effect.batch, effect.expires, context.host.now)
-        self._sharing: list[FoldCall] = [self]
-        """The unreported batches that share `_folding`, in order. All are reported when the last has been handled."""
 
     def continue_from(self, previous: FoldCall) -> None:
         """Add this batch to the partial results of the previous batch, if they are still unreported and end where this
@@ -230,14 +241,15 @@ class FoldCall(RunningFold):
         """
         earlier, later = previous.effect, self.effect
         if (
-            previous._sharing
+            previous._shared.calls
             and earlier.batch.header == later.batch.header
             and earlier.expires is later.expires is None
             and previous._last_sequence + 1 == self._first_sequence
             and later.batch.header.form != PayloadForm.TABLES
         ):
-            self._folding, self._sharing = previous._folding, previous._sharing
-            self._sharing.append(self)
+            self._shared = previous._shared
+            self._shared.calls.append(self)
+            self._shared.report_at = None
             self._may_wait_until = min(self._may_wait_until, previous._may_wait_until)
 
     def start(self) -> None:
@@ -247,7 +259,7 @@ class FoldCall(RunningFold):
 
     def _run_each(self) -> Iterator[object]:
         """Add each message to the reduction, and yield its outcome in the format described for `_item_outcomes`."""
-        work, batch, add = self._work, self.effect.batch, self._folding.add
+        work, batch, add = self._work, self.effect.batch, self._shared.folding.add
         CURRENT.set(work)
         RING.set(self._context.ring)
         must_admit = work.expires is not None or self._context.begins is not None
@@ -264,7 +276,7 @@ class FoldCall(RunningFold):
                         parts = decode_parts(payloads[index]) if form else (payloads[index],)
                         if errors := copy_context().run(add, int(sequences[index]), parts):
                             for key, key_error in errors.items():
-                                self._folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
+                                self._shared.folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
                 except UserCodeError as user_error:
                     outcome = self._user_failure(user_error, self.attempt(index))
                 except BadFrame as error:
@@ -292,12 +304,25 @@ class FoldCall(RunningFold):
         self._item_outcomes += outcomes
         if len(self._item_outcomes) < len(self.order):
             return
-        if self is not self._sharing[-1]:
+        if self is not self._shared.calls[-1]:
             return
-        host, keys = self._context.host, self._folding.open_keys(self._last_sequence + 1)
+        host, keys = self._context.host, self._shared.folding.open_keys(self._last_sequence + 1)
         if keys >= MIN_KEYS_TO_WAIT and host.now() < self._may_wait_until:
-            self._report_all_but_last()
-            host.call_at(host.now() + min(keys * WAIT_PER_KEY_NS, MAX_WAIT_NS), self._report_tables)
+            self._shared.report_at = host.now() + min(keys * WAIT_PER_KEY_NS, MAX_WAIT_NS)
+            self._report_all_but_last()  # this may start the next batch, which ends the wait
+            if not self._shared.has_timer:  # a timer for each batch would wake the event loop's thread twice
+                self._report_when_due()
+        else:
+            self._report_tables()
+
+    def _report_when_due(self) -> None:
+        host, shared = self._context.host, self._shared
+        shared.has_timer = False
+        if shared.report_at is None:
+            return
+        if host.now() < shared.report_at:
+            shared.has_timer = True
+            host.call_at(shared.report_at, self._report_when_due)
         else:
             self._report_tables()
 
@@ -305,20 +330,18 @@ class FoldCall(RunningFold):
         """Report the messages in the shared table as absorbed, so that they make room for further messages. The last
         one stays unfinished, and will carry the table unless a later batch takes over.
         """
-        folds, self._sharing[:] = self._sharing[:], [self]
+        folds, self._shared.calls = self._shared.calls, [self]
         for fold in folds:
-            first = max(fold._first_sequence, self._folding.partials[0].first)
+            first = max(fold._first_sequence, self._shared.folding.partials[0].first)
             absorbed = list(range(first, min(fold._last_sequence + 1, self._last_sequence)))
             if fold is not self or len(self.order) > 1:
                 fold._report(absorbed, [b""] * len(absorbed), bytearray([Status.ABSORBED]) * len(absorbed))
         self.order, self._item_outcomes, self._first_sequence = self.order[-1:], [None], self._last_sequence
 
     def _report_tables(self) -> None:
-        """Report the rest of all batches that share this batch's partial results, unless a later batch has joined."""
-        if self._sharing[-1:] != [self]:
-            return
-        folds, self._sharing[:] = self._sharing[:], []
-        sequences, payloads, statuses = self._table_columns(self._folding.partials, folds[0]._first_sequence)
+        """Report the rest of all batches that share this batch's partial results."""
+        folds, self._shared.calls, self._shared.report_at = self._shared.calls, [], None
+        sequences, payloads, statuses = self._table_columns(self._shared.folding.partials, folds[0]._first_sequence)
         stop = 0
         for fold in folds:
             start, stop = stop, bisect_right(sequences, fold._last_sequence)
