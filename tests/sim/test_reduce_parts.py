@@ -83,16 +83,30 @@ def test_large_table_waits_for_the_next_messages(fault: str, monkeypatch: pytest
         b"".join(b"%c%d," % (letter, n) for n in range(60) if n != 13) for letter in b"abc"
     ]
     assert tuple(job.ledger) == (60, 59, 1, 0, 0, 0)
-    assert fault or spans == [range(1), range(1, 13), range(14, 60)]
+    assert fault or spans == [range(13), range(14, 60)]
 
 
-def test_waiting_table_is_not_sent_while_a_later_batch_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each batch is already queued when the previous one ends, and takes longer than a table waits."""
+@pytest.mark.parametrize("service_s", [0.003, 0.06])
+def test_waiting_table_never_delays_queued_batches(service_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reducer is the slower stage, so its thread must never be idle, even after an unusually slow message."""
     monkeypatch.setattr(fold, "MIN_KEYS_TO_WAIT", 3)
-    with simulate(Vocabulary, name="letters", seed=1, service_s=0.002) as sim:
-        sim.serve(Concatenate, name="join", service_s=0.03)
-        results = list(sim.client().map([b"%d" % n for n in range(12)], ["letters.of", "join.both"]))
-    assert results == [b"".join(b"%c%d," % (letter, n) for n in range(12)) for letter in b"abc"]
+    monkeypatch.setattr(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
+    times: list[float] = []
+
+    class Timed(Concatenate):
+        def key(self, part):
+            if part.startswith(b"a"):
+                times.append(time.monotonic())
+                time.sleep(service_s + 0.05 * (part == b"a30,"))
+                times.append(time.monotonic())
+            return super().key(part)
+
+    numbers = range(14, 60)
+    with simulate(Vocabulary, name="letters", seed=1, service_s=0.001) as sim:
+        sim.serve(Timed, name="join")
+        results = list(sim.client().map([b"%d" % n for n in numbers], ["letters.of", "join.both"]))
+    assert results == [b"".join(b"%c%d," % (letter, n) for n in numbers) for letter in b"abc"]
+    assert max(start - end for end, start in zip(times[1::2], times[2::2], strict=False)) < 0.005
 
 
 class Uneven(RegisteredServer):
