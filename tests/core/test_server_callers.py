@@ -287,9 +287,9 @@ def test_messages_abandoned_during_a_silence_do_not_end_for_a_returning_client()
     server.receive(0, 1, attempts=[2, 2])
     server.forget()
     server.post(Finished(0, [0, 1], [b"late", b""], [Status.OK, Status.CANCELLED]))
-    assert server.sent_to(CLIENT) == [Item(0, b"late")]
+    assert server.sent_to(CLIENT) == [], "a function that saw the cancellation may have returned early"
     server.post(Finished(1, [0, 1], [b"again", b"done"], None))
-    assert server.sent_to(CLIENT) == [Item(0, b"late"), Item(1, b"done")] and server.node.in_flight == 0
+    assert server.sent_to(CLIENT) == [Item(0, b"again"), Item(1, b"done")] and server.node.in_flight == 0
 
 
 def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:

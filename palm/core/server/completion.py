@@ -81,7 +81,8 @@ class Completion:
             self._in_flight.progress_at = now
         self._state.counters.handled += count
         table = self._tables.by_key.get(table_key(header))
-        if table is None or not sequences:
+        # If the job was forgotten, its function may have stopped early, even though the client has since come back.
+        if table is not accepted.table or not sequences:
             return effects
         effects += self.cache_and_forward(table, header, sequences, payloads, statuses, accepted.expires, now)
         return effects + self.pause_if_unread(header)
