@@ -178,6 +178,144 @@ def test_call_that_shares_its_process_is_not_interrupted_while_it_cleans_up(monk
     assert events() == ["deep started", "cancel", "deep cancelled", "cleaned up", "interrupt"]
 
 
+def server_with_calling_method(kind: type, method: str, *, process: bool) -> type:
+    """Return a server whose `method` makes a slow nested call. In `merge`, only the merging of two tables does."""
+
+    def visit(self, name: str) -> None:
+        if name == method:
+            Callers.plain(self, "leaf.work deep")
+
+    def key(self, word):
+        visit(self, "key")
+        return word[:1]
+
+    def combine(self, one, other):
+        visit(self, "merge" if other.endswith(b"!") else "work")
+        return one + other
+
+    def scatter(self, word: str) -> Iterator[str]:
+        visit(self, "scatter")
+        yield word
+
+    def gather(self, words: list[str]) -> str:
+        visit(self, "gather")
+        return words[0]
+
+    def single(self, payload):
+        visit(self, "work")
+
+    def update(self, state: str | None, word: str) -> tuple[str, str]:
+        visit(self, "work")
+        return word, word
+
+    async def awaiting_update(self, state: str | None, word: str) -> tuple[str, str]:
+        return word, await Callers.awaiting(self, "leaf.work deep")
+
+    def event_time(self, word):
+        visit(self, "time")
+        return 0
+
+    methods = {
+        palm.ReduceServer: {"work": combine, "key": key},
+        palm.ScatterGatherServer: {"work": single, "scatter": scatter, "gather": gather},
+        palm.SinkServer: {"work": single},
+        palm.KeyedServer: {"work": awaiting_update if method == "awaiting" else update, "key": key},
+        palm.WindowedServer: {"work": combine, "key": key, "time": event_time},
+    }[kind]
+    for name in methods.keys() - {"key", "time"} if process else ():
+        methods[name] = palm.function(process=True)(methods[name])
+    settings = {palm.SinkServer: {"join": "zip"}, palm.WindowedServer: {"window": palm.Window(60)}}.get(kind, {})
+    return type("Stage", (kind,), {"__module__": __name__, **methods, **settings})
+
+
+class Splitter(palm.RegisteredServer):
+    def of(self, text: str) -> Iterator[str]:
+        time.sleep(text.endswith("!"))  # too late for the first table
+        yield from text.split()
+
+
+METHODS = {
+    palm.ReduceServer: ["key", "work", "merge"],
+    palm.ScatterGatherServer: ["scatter", "work", "gather"],
+    palm.SinkServer: ["work"],
+    palm.KeyedServer: ["key", "work", "awaiting"],
+    palm.WindowedServer: ["key", "time", "work"],
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "process", "instances"),
+    [
+        pytest.param(
+            kind, method, process, instances, marks=[pytest.mark.long] * (process and kind is not palm.ReduceServer)
+        )
+        for kind, methods in METHODS.items()
+        for method in methods
+        for process in (False, True)
+        for instances in ((1, 2) if method == "work" and issubclass(kind, palm.ButterflyServer) else (1,))
+        if not (process and method == "awaiting")
+    ],
+)
+def test_cancellation_reaches_the_calls_of_every_kind_of_method(kind, method, process, instances, caplog) -> None:
+    async def main() -> None:
+        async with sim.async_client() as client:
+            route = ["split.of", "stage.work"]
+            if kind in (palm.KeyedServer, palm.WindowedServer):
+                job = asyncio.ensure_future(client.run("words", ["a a" if method == "work" else "a"], route))
+            else:
+                texts = {"merge": ["a b", "a! b!"], "work": ["a b"] * 2} if kind is palm.ReduceServer else {}
+                job = asyncio.ensure_future(anext(client.map(texts.get(method, ["a"]), route)))
+            await asyncio.sleep(4)
+            note("cancel")
+            job.cancel()
+            del job
+            await asyncio.sleep(15)
+
+    stage = server_with_calling_method(kind, method, process=process)
+    with simulate(stage, name="stage", instances=instances, seed=1) as sim:
+        sim.serve(Leaf, name="leaf", instances=1)
+        sim.serve(Splitter, name="split", instances=1)
+        sim.let_servers_start()
+        sim.complete(main())
+    assert events() == ["deep started", "cancel", "deep cancelled", "cleaned up"]
+    assert SEEN[2][1] - SEEN[1][1] < 0.5 and " raised " not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "slow", "expected"),
+    [
+        (palm.RegisteredServer, b"a", ["a", "b", "c!"]),
+        (palm.ButterflyServer, b"a", ["a", "b", "c!"]),
+        (palm.ReduceServer, b"b", ["abc!"]),
+        (palm.ReduceServer, b"c!", ["abc!"]),  # while merging two tables
+    ],
+)
+def test_client_that_returns_gets_no_result_of_an_interrupted_function(kind, slow, expected) -> None:
+    """The server forgets a client that is cut off, but the client is back before the function returns."""
+
+    def work(self, word):
+        if word == slow and not events():
+            while not self.message.cancelled and time.time() < returns_at:
+                time.sleep(2)
+            note("interrupted" if self.message.cancelled else "not interrupted")
+            time.sleep(returns_at + 5 - time.time())
+            return b"useless"
+        return word
+
+    function = (lambda self, one, other: one + work(self, other)) if kind is palm.ReduceServer else work
+    with simulate(type("Stage", (kind,), {"__module__": __name__, "work": function}), name="stage", seed=1) as sim:
+        route = ["stage.work"]
+        if kind is palm.ReduceServer:
+            sim.serve(Splitter, name="split", instances=1)
+            route.insert(0, "split.of")
+        client = sim.client(timeout=200)
+        sim.let_servers_start()
+        returns_at = time.time() + 65
+        sim.at(sim.now + 1.5, lambda: sim.cut("client <-> *", 63.5))
+        assert sorted(client.map(["a", "b", "c!"], route, returns=str)) == expected
+    assert events() == ["interrupted"]
+
+
 class News(palm.RegisteredServer):
     async def follow(self, topic: str) -> AsyncIterator[str]:
         try:

@@ -118,6 +118,8 @@ class UserCode(NamedTuple):
     checked_key: Callable[[Any], Key]
     checked_value: Callable[[Any], bytes]
     max_value_bytes: int
+    is_cancelled: Callable[[], bool] = lambda: False
+    """Returns whether the current message is cancelled, in which case an error ends it instead of failing one key."""
 
     def combine(self, left: bytes, right: bytes) -> bytes:
         is_interruptible = True  # noqa: F841  # see `signal_guard`
@@ -160,7 +162,7 @@ class Folding:
             <= PAYLOAD_CEILING_BYTES
         ):
             partial = PartialResult(sequence)
-        function, key_of, check_first, checked_key, checked_value, max_value_bytes = self._code
+        function, key_of, check_first, checked_key, checked_value, max_value_bytes, is_cancelled = self._code
         values, size_bytes, key_count = partial.values, partial.size_bytes, len(partial.values)
         replaced: dict[Key, bytes] = {}
         errors: dict[Key, UserCodeError] | None = None
@@ -179,7 +181,7 @@ class Folding:
                             length = len(checked_value(value))
                         payload = value
                     except BaseException as error:  # fails the key, unless this message alone is the cause
-                        if isinstance(error, KeyboardInterrupt) or partial.is_new(key, key_count):
+                        if isinstance(error, KeyboardInterrupt) or partial.is_new(key, key_count) or is_cancelled():
                             raise
                         if check_first is not None:
                             check_first(payload)

@@ -62,17 +62,19 @@ class FoldInChildren(RunningFold):
 
     def withdraw(self) -> None:
         """Skip the remaining function calls if every message of the batch has been cancelled or returned to its
-        sender.
+        sender. If they are cancelled, the running calls are cancelled too.
         """
         if len(self.abandoned) == len(self.order):
             self._calls.abandoned = range(len(self._calls.effect.batch))
+        if len(self.unwanted) == len(self.order):
+            self._calls.mark_unwanted(self._calls.abandoned)
 
     def start(self) -> None:
         self._submit_calls(None)
 
     def _on_outcomes(self, outcomes: list[Any]) -> None:
         for skipped in (Status.CANCELLED, Status.EXPIRED):
-            if skipped in outcomes:  # their messages have ended
+            if skipped in outcomes or len(self.unwanted) == len(self.order):  # their messages have ended
                 self._item_outcomes, self._partials = [skipped] * len(self.order), ()
                 self._finish(self._partials)
                 return

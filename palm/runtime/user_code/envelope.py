@@ -45,9 +45,7 @@ class Work(Struct):
     together: Sequence[Work] = ()
     """One `Work` object for each message in the current call. Empty unless the function takes batches."""
     invocation: Cancellable | None = None
-    """The object that reports whether a message has been cancelled. This attribute is None during a reduction, because
-    a call to a reduce function does not belong to a single message.
-    """
+    """The object that reports whether a message has been cancelled."""
     first_called_at: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
     increments: tuple[tuple[int, str], dict[str, int]] | None = None

@@ -225,7 +225,9 @@ class FoldCall(RunningFold):
         function: Any = context.outcomes.function(name)  # a reducer takes two payloads
         check_first = getattr(function, DECODER_ATTRIBUTE, None)
         checked_value = partial(_checked_value, self._limit)
-        self._code = UserCode(function, reducing.key, check_first, _checked_key, checked_value, self._limit)
+        self._code = UserCode(
+            function, reducing.key, check_first, _checked_key, checked_value, self._limit, _is_cancelled
+        )
         self._shared = _SharedTables(Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes), [self])
         self._first_sequence = effect.batch.sequences[self.order[0]]
         """The sequence number of the first message that has not been reported."""
@@ -233,15 +235,15 @@ class FoldCall(RunningFold):
         # Only a leader's own batches (which have negative ids) from an earlier stage make room without a table.
         may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
         self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
-        self._work = Work(effect.batch, effect.expires, context.host.now)
 
     def continue_from(self, previous: FoldCall) -> None:
         """Add this batch to the partial results of the previous batch, if they are still unreported and end where this
-        batch begins. Batches with a deadline do not wait for one another.
+        batch begins. Batches with a deadline do not wait for one another, and a cancellation may have spoilt a table.
         """
         earlier, later = previous.effect, self.effect
         if (
             previous._shared.calls
+            and not previous.unwanted
             and earlier.batch.header == later.batch.header
             and earlier.expires is later.expires is None
             and previous._last_sequence + 1 == self._first_sequence
@@ -259,7 +261,8 @@ class FoldCall(RunningFold):
 
     def _run_each(self) -> Iterator[object]:
         """Add each message to the reduction, and yield its outcome in the format described for `_item_outcomes`."""
-        work, batch, add = self._work, self.effect.batch, self._shared.folding.add
+        batch, add = self.effect.batch, self._shared.folding.add
+        work = Work(batch, self.effect.expires, self._context.host.now, invocation=self)
         CURRENT.set(work)
         RING.set(self._context.ring)
         must_admit = work.expires is not None or self._context.begins is not None
@@ -278,7 +281,9 @@ class FoldCall(RunningFold):
                             for key, key_error in errors.items():
                                 self._shared.folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
                 except UserCodeError as user_error:
-                    outcome = self._user_failure(user_error, self.attempt(index))
+                    outcome = Status.CANCELLED
+                    if not self.is_cancelled(index):
+                        outcome = self._user_failure(user_error, self.attempt(index))
                 except BadFrame as error:
                     text = f"received invalid input: {error}"
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
@@ -289,6 +294,8 @@ class FoldCall(RunningFold):
         return self._encode_table(table, attempt)
 
     def _key_failed(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
+        if self.is_cancelled(index):
+            raise user_error  # the calls for the remaining keys would count as clean-up, and run to their end
         return self._fail_key(index, key, self._user_failure(user_error, self.attempt(index)))
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
@@ -346,6 +353,11 @@ class FoldCall(RunningFold):
         for fold in folds:
             start, stop = stop, bisect_right(sequences, fold._last_sequence)
             fold._report(sequences[start:stop], payloads[start:stop], statuses[start:stop])
+
+
+def _is_cancelled() -> bool:
+    work = CURRENT.get()
+    return work is not None and work.is_cancelled()
 
 
 def _checked_value(limit: int, value: object) -> bytes:
