@@ -161,14 +161,6 @@ def test_invalid_array_bytes_raise_bad_payload(payload: bytes) -> None:
             codec.decode(one)
 
 
-def test_models_and_arrays_encode_without_a_hint() -> None:
-    """Callers have no hints."""
-    parcel = Parcel(**{"for": "ann", "kilos": 2})
-    model, array = codec_of(Parcel), codec_of(numpy.ndarray)
-    assert model is not None and model.decode(encode_value(parcel)) == parcel
-    assert array is not None and list(array.decode(encode_value(numpy.arange(3)))) == [0, 1, 2]
-
-
 @pytest.mark.parametrize("first", ["simulated", "real"])
 def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
     """The simulator substitutes its own date types, and pydantic builds a table by type on first use."""

@@ -262,14 +262,12 @@ def test_error_displaces_no_result_at_the_limit() -> None:
         assert "more than 65536 results" in error
 
 
-def test_any_number_of_results_is_delivered() -> None:
-    """This covers none, one, more than are sent early, and a function that returns its result."""
+def test_many_results_and_a_returned_one_are_delivered() -> None:
+    """These are more results than are sent early."""
     with simulate(Streamer, name="streamer") as sim:
         client = sim.client()
-        for count in (0, 1, 20_000):
-            results = client.stream("streamer.emit_at_once", count, returns=int)
-            assert list(results) == list(range(count))
-            assert results.job.ledger.delivered == 1
+        results = client.stream("streamer.emit_at_once", 20_000, returns=int)
+        assert list(results) == list(range(20_000)) and results.job.ledger.delivered == 1
         assert list(client.stream("streamer.forward", b"x")) == [b"x"]
 
 

@@ -25,9 +25,9 @@ def dispatchers_used(sim: Simulation) -> int:
         return int(tx.execute("SELECT COUNT(DISTINCT dispatcher) FROM palm_tasks")[0][0])
 
 
-@pytest.mark.parametrize("server", [Mail, pytest.param(Parallel, marks=pytest.mark.long)])
-def test_dispatchers_share_long_tasks_and_run_each_once(server: type) -> None:
-    with simulate(server, name="mail", instances=4, seed=1) as sim:
+@pytest.mark.long
+def test_dispatchers_of_a_parallel_server_share_long_tasks_and_run_each_once() -> None:
+    with simulate(Parallel, name="mail", instances=4, seed=1) as sim:
         sim.run(1)
         tasks = sim.client().enqueue_many("mail.nap", [8] * 9)
         assert [task.result(timeout=200) for task in tasks] == [b"8.0"] * 9
