@@ -8,7 +8,9 @@ import pytest
 
 from palm import HandlerFailed, ReduceServer, RegisteredServer
 from palm.core.client.reduction import Reduction
-from palm.core.server.spread import MAX_PACKED_BYTES
+from palm.core.message import Header, JobId, Peer, Split, Status
+from palm.core.route import parse_route
+from palm.core.server.spread import CHUNK_RESULTS, MAX_PACKED_BYTES, spread
 from palm.runtime.user_code.queues import fold
 from palm.testing.simulate import simulate
 
@@ -122,6 +124,14 @@ def test_slow_message_does_not_reorder_the_messages_behind_it() -> None:
     messages = [b"%d" % n for n in range(200)]
     with simulate(Uneven, name="uneven", seed=1) as sim:
         assert list(sim.client().map(messages, "uneven.echo")) == messages
+
+
+def test_packed_results_of_a_batch_leave_together() -> None:
+    """Otherwise the next batch would overtake some of them, and the reducer would need more partial results."""
+    header = Header(JobId(Peer("client"), 1, 1), parse_route(["letters.of", "join.both"]), 0)
+    split = Split(0, (1,) * CHUNK_RESULTS, (b"a",) * CHUNK_RESULTS)
+    [chunk] = spread(header, range(3), [split] * 3, [Status.MANY] * 3, 0, may_pack=True)
+    assert [list(sequences) for sequences, _, _ in chunk.values()] == [[0, 1, 2]]
 
 
 class Amounts(ReduceServer):

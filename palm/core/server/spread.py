@@ -53,7 +53,8 @@ def spread(
 
     A single result (`Status.OK`) is copied to every branch of the route, and `fork` is the execution id of the copies.
     A message that produced no result skips any branches, and goes directly to the stage that joins them. If `may_pack`
-    is true, the results of a message stay together as one payload (`PayloadForm.PARTS`).
+    is true, the results of a message stay together as one payload (`PayloadForm.PARTS`), and count as one result.
+    A later batch can overtake a chunk, and a reducer needs another table for each message that arrives out of order.
     """
     chunk: _Chunk = defaultdict(lambda: ([], [], []))
     size = stop = 0
@@ -64,7 +65,7 @@ def spread(
         else:
             pieces = _copied_pieces(header, items[start:stop], payloads[start:stop], status, fork)
         for piece in map(list, pieces):
-            count = sum(len(results[0]) if type(results[0]) is tuple else len(results) for _, _, results in piece)
+            count = sum(len(results) for _, _, results in piece)
             if size and size + count > CHUNK_RESULTS:
                 yield _with_headers(header, chunk)
                 chunk.clear()

@@ -43,7 +43,7 @@ from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
 
-MIN_KEYS_TO_WAIT = 256
+MIN_KEYS_TO_WAIT = 128
 WAIT_PER_KEY_NS = 8_000
 MAX_WAIT_NS = 20_000_000
 """A large table waits for the job's next batch, for about as long as it would take to send and merge the table."""
