@@ -15,7 +15,7 @@ from bench.figures import Figure
 
 NAMES = (
     *("shapes", "other_shapes", "word_count", "keyed_totals", "keyed_million", "keyed_memory"),
-    *("csv_job", "file_memory"),
+    *("csv_job", "file_memory", "pydantic_models"),
     *("shared_server", "scale_out", "overload", "sick_worker"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
