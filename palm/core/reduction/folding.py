@@ -156,17 +156,17 @@ class Folding:
         Raises `UserCodeError`, and adds none of the payloads, if user code raises for this message alone.
         """
         partial = self._open
-        if not (
-            sequence == self._next < self._stop
-            and partial.size_bytes + (len(payloads[0]) if len(payloads) == 1 else sum(map(len, payloads)))
-            <= PAYLOAD_CEILING_BYTES
-        ):
+        replaced: dict[Key, bytes] | None = None  # the values before this message; with one payload, `before` is enough
+        if len(payloads) == 1:
+            added_bytes = len(payloads[0])
+        else:
+            added_bytes, replaced = sum(map(len, payloads)), {}
+        if not (sequence == self._next < self._stop and partial.size_bytes + added_bytes <= PAYLOAD_CEILING_BYTES):
             partial = PartialResult(sequence)
         function, key_of, check_first, checked_key, checked_value, max_value_bytes, is_cancelled = self._code
         values, size_bytes, key_count = partial.values, partial.size_bytes, len(partial.values)
-        replaced: dict[Key, bytes] = {}
         errors: dict[Key, UserCodeError] | None = None
-        key = None
+        key = before = None
         try:
             is_interruptible = True  # see `signal_guard`
             for payload in payloads:
@@ -189,7 +189,7 @@ class Folding:
                         if key not in partial.failed:
                             errors.setdefault(key, UserCodeError(key, error))
                     size_bytes += length - len(before)
-                    if key not in replaced:
+                    if replaced is not None and key not in replaced:
                         replaced[key] = before
                 else:
                     if check_first is not None:
@@ -202,7 +202,7 @@ class Folding:
             raise
         except BaseException as error:  # anything that user code raises fails these payloads
             is_interruptible = False  # noqa: F841  # read from the stack
-            partial.roll_back(replaced, key_count)
+            partial.roll_back(replaced or ({} if key is None or before is None else {key: before}), key_count)
             raise UserCodeError(key, error) from error
         if not partial.count:
             self._start(partial)
