@@ -24,6 +24,7 @@ from palm.runtime.user_code.queues import fold
 from palm.runtime.user_code.queues.direct_queue import DirectCall
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import Outcomes
+from palm.runtime.user_code.results.routing import ResultCollector
 
 SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and may always return None
     "client's single call": [(ClientFastPath, "start_call"), (ClientFastPath, "end_call"), (ClientFastPath, "handle")],
@@ -72,6 +73,11 @@ def install(patch) -> None:
         finish(self, accepted, count, run_count, *arguments, **options)
         return preempt(run_count and self.started > 1 and self.capacity.is_plain)
 
+    def add_leading_bytes(collector, values):
+        return add_leading(collector, values) if "unchecked bytes" in ON else values
+
+    add_leading = ResultCollector.add_leading_bytes
+    patch(ResultCollector, "add_leading_bytes", add_leading_bytes)
     for name, methods in SHORTCUTS.items():
         for owner, method in methods:
             patch(owner, method, switched(name, getattr(owner, method)))
