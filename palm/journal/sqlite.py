@@ -19,6 +19,10 @@ LOCK_TIMEOUT_S = 10.0
 holds it longer if the writer's process is frozen.
 """
 
+_PAGE_BYTES = 8192
+"""The page size of a new file. SQLite makes several system calls for each page, so twice its default saves a fifth of
+the CPU time of a large commit. Still larger pages slow down small commits.
+"""
 _LOCK_RETRY_S = 0.001
 _WRITE_LOCK_BYTE = 120
 _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
@@ -58,7 +62,9 @@ class SqliteDatabase:
         return connection
 
     def _open(self) -> sqlite3.Connection:
-        return sqlite3.connect(self.path, timeout=_lock_timeout_s(), isolation_level=None, check_same_thread=False)
+        raw = sqlite3.connect(self.path, timeout=_lock_timeout_s(), isolation_level=None, check_same_thread=False)
+        raw.execute(f"PRAGMA page_size = {_PAGE_BYTES}")
+        return raw
 
     def listen(self, channel: str) -> named_pipes.PipeListener:
         with forks.postponing_forks():
