@@ -368,13 +368,12 @@ class Commit:
         rejections = {
             (sequence, sink) for sequence in sequences for (sink,) in tx.execute(delete_sql, [self._id, sequence])
         }
-        data = b""
+        data, lowest = b"", min([*self._retried, *self._sequences[:1]], default=None)
         for index in self._claim.external_sinks:
             skipped = {sequence for sequence in already_queued if (sequence, index) not in rejections}
             wanted = [message for message in messages if message.sequence not in skipped] if skipped else messages
             if sink_messages := [message for sink, message in replays if sink == index] + wanted:
                 data = data if data and not (already_queued or replays) else pack(sink_messages)
-                lowest = min([one.sequence for one in sink_messages if one.sequence is not None], default=None)
                 row = [self._id, index, self._number, lowest, self._form.value, data]
                 tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
                 self._outbox_bytes[index] = len(data)
