@@ -24,6 +24,9 @@ from bench.processes import Fleet
 
 WORD = re.compile(rb"[A-Za-z_]+")
 
+WARM_UP_COUNTS = 8
+"""Spark keeps getting faster for several counts, while its JVM compiles."""
+
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
     with Fleet() as fleet:
@@ -79,7 +82,8 @@ def _seconds(count: Callable[[list[bytes]], Mapping[bytes, int]], files: int) ->
     """Warm up, and then yield the time of one count after another."""
     sources = [path.read_bytes() for path in sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))[:files]]
     expected = dict(_count_locally(sources))
-    count(sources)
+    for _ in range(WARM_UP_COUNTS):
+        count(sources)
     while True:
         begin = perf_counter()
         totals = count(sources)
