@@ -24,7 +24,7 @@ Schema = Any
 Batches = Iterable[tuple[Rows, ColumnType]]
 """Batches of JSON rows, each with its column types."""
 
-_ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 17, 16 << 20
+_ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 16, 16 << 20
 
 
 def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[str] = ()) -> Schema:
