@@ -105,19 +105,19 @@ def test_cancel_drops_waiting_and_delayed_results_of_one_job(sequences: set[int]
 STEPS = st.tuples(
     st.sampled_from(["put", "delay", "wake", "pop", "cancel"]),
     st.sampled_from([HEADER, OTHER]),
-    st.sets(st.integers(0, 7), min_size=1),
+    st.lists(st.integers(0, 7), min_size=1, max_size=8),  # a batch can hold two resent copies of a message
 )
 
 
 @settings(max_examples=scaled(100))
 @given(st.lists(STEPS, max_size=25))
-def test_counts_always_match_the_contents(steps: list[tuple[str, Header, set[int]]]) -> None:
+def test_counts_always_match_the_contents(steps: list[tuple[str, Header, list[int]]]) -> None:
     outbox = Outbox(100)
     expected: dict[JobId, set[int]] = {HEADER.job: set(), OTHER.job: set()}
     for action, header, sequences in steps:
-        if action in ("put", "delay") and (new := sequences - expected[header.job]):
+        if action in ("put", "delay") and (new := [one for one in sequences if one not in expected[header.job]]):
             outbox.put(KEY, queued_batch(*new, header=header), not_before=action == "delay")
-            expected[header.job] |= new
+            expected[header.job] |= set(new)
         elif action == "wake":
             outbox.release_due_retries(1)
         elif action == "pop" and outbox.peek(KEY) is not None:
@@ -125,7 +125,7 @@ def test_counts_always_match_the_contents(steps: list[tuple[str, Header, set[int
             expected[batch.header.job] -= set(batch.sequences)
         elif action == "cancel":
             outbox.cancel(header.job, sequences)
-            expected[header.job] -= sequences
+            expected[header.job] -= set(sequences)
         assert {job: outbox.sequences_of(job) for job in expected} == expected
         assert outbox.count == sum(map(len, expected.values()))
         for line in outbox.queues.values():
