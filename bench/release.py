@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "b3be1ae2"
-"""Release 0.4.0."""
+COMMIT = "c0e285a0"
+"""Release 0.5.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

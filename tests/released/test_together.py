@@ -17,8 +17,8 @@ from tests.released import keyed
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
 from tests.support.tools import require
 
-RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2"]
-"""The commits of all releases, from 0.1.0 to 0.4.0."""
+RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0"]
+"""The commits of all releases, from 0.1.0 to 0.5.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
@@ -27,6 +27,11 @@ import gc, runpy
 gc.set_threshold(200_000)  # rare collections make it start faster
 runpy.run_module("palm", run_name="__main__")
 """
+
+
+def releases_from(first: int) -> list[object]:
+    """Return `RELEASES[first:]` as test parameters. CI runs only the newest."""
+    return [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[first:-1]), RELEASES[-1]]
 
 
 @pytest.fixture
@@ -176,9 +181,7 @@ def test_idle_client_reconnects_to_many_instances_of_an_older_release(released: 
         assert {int(pid) for row in rows for pid in row[1:]} == {instance.pid for instance in instances}
 
 
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:-1]), RELEASES[-1]]
-)
+@pytest.mark.parametrize("release", releases_from(0))
 def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
     """Older releases read the current encoding of paths, and their reduce servers are sent no packed parts."""
     servers = Path(__file__).with_name("fan_out.py")

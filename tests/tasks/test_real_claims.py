@@ -26,7 +26,7 @@ from palm.process import stopping
 from palm.tasks import blocking
 from palm.tasks.transaction import task_transaction
 from tests.gateway.conftest import gateway
-from tests.released.test_together import RELEASES, released
+from tests.released.test_together import released, releases_from
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 from tests.support.cluster import palm as run_palm
 from tests.tasks.invariants import Fault, History, Order, Sample
@@ -86,7 +86,7 @@ def site(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         yield Site(real, client, postgres_url, log)
 
 
-@pytest.mark.parametrize("release", [pytest.param(RELEASES[2], marks=pytest.mark.long), RELEASES[3]])
+@pytest.mark.parametrize("release", releases_from(2))
 def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: Site, released: str) -> None:
     """The old workers create the tables. Tasks are enqueued at each step, and each of their stages runs once."""
     workers = {server: site.start(server, released) for server in ("front", "back")}
@@ -143,7 +143,7 @@ def test_journal_is_created_in_a_database_that_publishes_all_tables(postgres_url
     check_published(postgres_url)
 
 
-@pytest.mark.parametrize("release", [pytest.param(RELEASES[2], marks=pytest.mark.long), RELEASES[3]])
+@pytest.mark.parametrize("release", releases_from(2))
 def test_journal_is_upgraded_in_a_database_that_publishes_all_tables(postgres_url: str, released: str) -> None:
     enqueue = "tasks", "enqueue", "mail.send", "old", "--id", "order", "--journal", postgres_url
     subprocess.run([sys.executable, released, *enqueue], check=True)
