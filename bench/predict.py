@@ -16,7 +16,7 @@ from bench.figures import Figure
 from bench.processes import Fleet, ask
 from palm.lab.calibrate import as_yaml, calibrate
 from palm.lab.plan import Vary, plan
-from palm.observe.record import read
+from palm.wire.recording import read
 
 CALIBRATED_WORKERS, PREDICTED_WORKERS = 1, 2
 """The numbers of workers in the calibration and in the prediction."""

@@ -16,7 +16,7 @@ from threading import Timer
 from types import TracebackType
 from typing import Any, Callable, Self
 
-from palm.real.etcd import Ports
+from palm.testbed.etcd import Ports
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 

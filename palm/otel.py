@@ -14,9 +14,9 @@ from contextvars import Context
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any
 
-from palm.client_core.middleware import ClientCall
 from palm.errors import BadRequest, HandlerFailed
-from palm.observe.log_ring import RING
+from palm.messaging.middleware import ClientCall
+from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
 from palm.runtime.user_code.results.routing import RefusedResult
 

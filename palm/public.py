@@ -3,15 +3,11 @@
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client
-from palm.client_core.jobs.job import Job as Job
-from palm.client_core.jobs.message_outcomes import Outcome as Outcome
-from palm.client_core.middleware import ClientCall as ClientCall
-from palm.client_core.store.handles import AsyncStore as AsyncStore
-from palm.client_core.store.handles import Store as Store
 from palm.connectors.files import Files as Files
 from palm.connectors.kafka import Kafka as Kafka
 from palm.connectors.query import Query as Query
 from palm.connectors.table import Table as Table
+from palm.core.ledger import Ledger as Ledger
 from palm.core.message import PartFailed as PartFailed
 from palm.core.windows import Window as Window
 from palm.core.windows import WindowResult as WindowResult
@@ -43,6 +39,11 @@ from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import UnreadableRecord as UnreadableRecord
 from palm.errors import WaitTimeout as WaitTimeout
 from palm.errors import WatchGap as WatchGap
+from palm.messaging.jobs.job import Job as Job
+from palm.messaging.jobs.message_outcomes import Outcome as Outcome
+from palm.messaging.middleware import ClientCall as ClientCall
+from palm.messaging.store.handles import AsyncStore as AsyncStore
+from palm.messaging.store.handles import Store as Store
 from palm.named_jobs.connector import Batch as Batch
 from palm.named_jobs.connector import Connector as Connector
 from palm.named_jobs.connector import RecordBatch as RecordBatch
@@ -51,7 +52,6 @@ from palm.named_jobs.run import Run as Run
 from palm.named_jobs.streams.reading import FailedEvent as FailedEvent
 from palm.named_jobs.streams.reading import StreamState as StreamState
 from palm.named_jobs.unreadable import Unreadable as Unreadable
-from palm.observe.ledger import Ledger as Ledger
 from palm.runtime.user_code.declarations.options import function as function
 from palm.runtime.user_code.declarations.rpc import rpc as rpc
 from palm.runtime.user_code.lifecycle.health_checks import health_check as health_check

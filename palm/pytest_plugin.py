@@ -306,7 +306,7 @@ class ScenarioItem(pytest.Item):
     def _shrink(self, result: Result) -> str:
         from palm.errors import HarnessError
         from palm.lab.shrink import find
-        from palm.observe.machine import cores
+        from palm.net.system.machine import cores
 
         seconds = self.config.getoption("--palm-shrink-for")
         if not seconds or FOUND in self.path.parts:

@@ -27,7 +27,7 @@ def run(args: argparse.Namespace) -> int:
     Returns exit code 0 on success, and 3 if an input file is not a recording or has too little data.
     """
     from palm.lab.calibrate import as_yaml, calibrate, report
-    from palm.observe.record import read
+    from palm.wire.recording import read
 
     with ExitStack() as stack:
         calibration = calibrate(read({name: stack.enter_context(open(name, "rb")) for name in args.recording}))

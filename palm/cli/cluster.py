@@ -7,9 +7,9 @@ import re
 from typing import TYPE_CHECKING
 
 from palm.cli.options import add_json_option, add_log_options, add_registry_options, endpoints, password, seconds
-from palm.client_core.json_results import as_json as as_json
 from palm.core.route import Route, parse_route
 from palm.errors import PalmError
+from palm.messaging.json_results import as_json as as_json
 
 if TYPE_CHECKING:
     from palm.client.client import Client

@@ -23,9 +23,9 @@ from palm.cli.parser import CommandParser
 from palm.cli.ps import format_age
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
-from palm.client_core.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
+from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
 
 
 def add_arguments(parser: CommandParser) -> None:

@@ -16,11 +16,11 @@ from palm.cli.options import seconds
 from palm.cli.output import escape_payload, print_error, print_notice
 from palm.cli.output_files import ResultWriter
 from palm.cli.parser import CommandParser
-from palm.client_core.jobs.job import Job
+from palm.core.ledger import Ledger
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError, PayloadTooLarge
-from palm.observe.ledger import Ledger
+from palm.messaging.jobs.job import Job
 
 READ_BYTES = 1 << 16
 MAX_LISTED_FAILURES = 100

@@ -18,7 +18,7 @@ from palm.core.text.printable import one_line
 from palm.errors import BadRequest
 
 if TYPE_CHECKING:
-    from palm.client_core.jobs.message_outcomes import Outcome
+    from palm.messaging.jobs.message_outcomes import Outcome
     from palm.named_jobs.jobs import JobInfo, NamedJobs
 
 MAX_LISTED_FAILURES = 100

@@ -13,7 +13,7 @@ from palm.cli.output_files import atomic_text_file
 from palm.cli.parser import CommandParser
 from palm.cli.simulate import jobs_option, seeds_option
 from palm.errors import ScenarioError, did_you_mean
-from palm.observe.machine import cores
+from palm.net.system.machine import cores
 
 if TYPE_CHECKING:
     from palm.lab.plan import Plan, PlanPoint

@@ -14,7 +14,7 @@ from palm.cli.output import print_notice
 from palm.cli.output_files import check_not_an_input
 from palm.cli.parser import CommandParser
 from palm.errors import HarnessError, ScenarioError
-from palm.observe.machine import cores
+from palm.net.system.machine import cores
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask

@@ -14,10 +14,10 @@ from palm.errors import ScenarioError
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
-    from palm.real.compare import Measurement
-    from palm.real.etcd import RealEtcd
-    from palm.real.run import RealResult
     from palm.scenario.scenario import Scenario
+    from palm.testbed.compare import Measurement
+    from palm.testbed.etcd import RealEtcd
+    from palm.testbed.run import RealResult
 
 SIMULATOR_ONLY = ("html", "guard", "shrink")
 
@@ -30,7 +30,7 @@ def run_on_real_processes(
     Raises ScenarioError if an option is not supported on real processes.
     """
     from palm.cli.simulate_sweep import worst_exit_code
-    from palm.real.run import run_real
+    from palm.testbed.run import run_real
 
     for option in SIMULATOR_ONLY:
         if getattr(args, option):
@@ -60,8 +60,8 @@ def run_on_real_processes(
 
 
 def _etcd_factory(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
-    from palm.real.containers import etcd_in_containers
-    from palm.real.etcd import local_etcd
+    from palm.testbed.containers import etcd_in_containers
+    from palm.testbed.etcd import local_etcd
 
     return (lambda folder, count: etcd_in_containers(count)) if args.etcd == "containers" else local_etcd
 
@@ -71,10 +71,10 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     results.
     """
     from palm.cli.simulate_sweep import worst_exit_code
-    from palm.real.compare import checks_side_by_side, measurements
-    from palm.real.run import run_real
-    from palm.real.scale import expand_chaos, scaled
     from palm.scenario.run.simulation import run
+    from palm.testbed.compare import checks_side_by_side, measurements
+    from palm.testbed.run import run_real
+    from palm.testbed.scale import expand_chaos, scaled
 
     scaled_scenario = scaled(expand_chaos(scenario, task.seed), args.scale)
     sim = run(scaled_scenario, task.seed)

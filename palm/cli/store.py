@@ -11,7 +11,7 @@ from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_
 from palm.cli.options import name, seconds
 from palm.cli.output import escape_for_terminal, print_notice, write_payload
 from palm.cli.parser import CommandParser
-from palm.client_core.store.handles import Change, Store, StoreSession
+from palm.messaging.store.handles import Change, Store, StoreSession
 
 
 def add_arguments(parser: CommandParser) -> None:

@@ -12,9 +12,9 @@ from tempfile import TemporaryFile
 from typing import IO
 
 from palm.client.client import Client
+from palm.core.ledger import Ledger
 from palm.demo.work import Totals, in_one_process, standard_library
 from palm.errors import HandlerFailed, NoSuchServer, PalmError, WaitTimeout
-from palm.observe.ledger import Ledger
 from palm.process import palm_command
 
 ROUTE = ["parse.outline", "score.score"]

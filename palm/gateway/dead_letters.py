@@ -9,10 +9,10 @@ from typing import Any
 from aiohttp import web
 
 from palm.client.aclient import AsyncClient
-from palm.client_core.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.core.route import parse_route
 from palm.errors import DeadLettered
 from palm.gateway import request_params
+from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 
 PREVIEW_BYTES = 10_000
 """The maximum number of bytes of a payload or result that a response shows."""

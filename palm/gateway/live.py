@@ -10,7 +10,6 @@ from typing import Any, Sequence
 
 from aiohttp import web
 
-from palm.client_core.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
@@ -20,6 +19,7 @@ from palm.gateway.redaction import is_viewer, redact
 from palm.gateway.route_graph import route_graph
 from palm.gateway.tokens import Scope
 from palm.gateway.watch import ClusterWatch
+from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.runtime.client.activity import last_errors
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation

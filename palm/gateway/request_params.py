@@ -9,12 +9,12 @@ from typing import NamedTuple
 from aiohttp import web
 from multidict import istr
 
-from palm.client_core.options import check_priority, check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes
 from palm.gateway.problems import RequestRejected
 from palm.gateway.tokens import require_route
+from palm.messaging.options import check_priority, check_seconds
 from palm.wire.metadata import trace_in
 
 TIMEOUT = "Palm-Timeout"

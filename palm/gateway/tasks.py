@@ -15,7 +15,6 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.client_core.json_results import as_json
 from palm.core.route import Route, parse_route
 from palm.errors import BadRequest, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
@@ -29,6 +28,7 @@ from palm.gateway.remote import RemoteClient
 from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
+from palm.messaging.json_results import as_json
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
 from palm.tasks.table import TaskTable

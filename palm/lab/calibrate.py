@@ -17,11 +17,11 @@ from typing import Iterator, Sequence
 
 from palm.errors import BadRecord
 from palm.lab.fit import QUANTILES, Fitted, fit, fit_costs
-from palm.observe.record import CallEvent, ProcessRecord, delays
 from palm.scenario.calibration import VERSION
 from palm.scenario.distributions import format_distribution
 from palm.scenario.document import quote
 from palm.scenario.units import format_duration
+from palm.wire.recording import CallEvent, ProcessRecord, delays
 
 MIN_SAMPLES = 50
 """The minimum number of calls or frames needed to estimate a 99th percentile."""

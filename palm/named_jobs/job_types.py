@@ -9,11 +9,11 @@ from typing import Any, Callable, Mapping, Sequence
 
 import msgspec
 
-from palm.client_core.core import ClientCore
-from palm.client_core.options import CallSpec
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.core.text.names import SCHEMAS_REQUEST
 from palm.errors import MessageFailed, NoSuchFunction
+from palm.messaging.core import ClientCore
+from palm.messaging.options import CallSpec
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unreadable import Unreadable

@@ -12,14 +12,14 @@ from functools import partial
 from itertools import chain
 from typing import Any, Callable, Iterator, Literal, Sequence
 
-from palm.client_core.jobs.message_outcomes import Outcome, decode_outcome
-from palm.client_core.payloads import ResultDecoder
+from palm.core.ledger import Ledger
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
+from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
+from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
-from palm.observe.ledger import Ledger
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Callable, Mapping, NamedTuple, Sequence
 
-from palm.client_core.jobs.result_buffer import Ending as Ending
 from palm.errors import PalmError
+from palm.messaging.jobs.result_buffer import Ending as Ending
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
 from palm.wire.source_record import Record

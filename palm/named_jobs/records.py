@@ -12,10 +12,10 @@ from typing import Any, Iterator, NamedTuple, Sequence, overload
 import msgspec
 
 from palm import errors
-from palm.client_core.message_errors import rebuild_error
-from palm.client_core.payloads import encoded_payload
 from palm.core.text.printable import encodable
 from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
+from palm.messaging.message_errors import rebuild_error
+from palm.messaging.payloads import encoded_payload
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.source_records import Records, select_records
 from palm.named_jobs.unreadable import Unreadable

@@ -7,21 +7,21 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, AsyncIterator, Iterator
 
-from palm.client_core.core import ClientCore
-from palm.client_core.jobs.message_outcomes import Outcome
-from palm.client_core.middleware import Headers
-from palm.client_core.options import check_seconds
-from palm.client_core.payloads import ResultDecoder
-from palm.client_core.remote import resolve
-from palm.client_core.steps import Steps, Wake
+from palm.core.ledger import Ledger
 from palm.core.route import parse_route
 from palm.errors import BadRequest
+from palm.messaging.core import ClientCore
+from palm.messaging.jobs.message_outcomes import Outcome
+from palm.messaging.middleware import Headers
+from palm.messaging.options import check_seconds
+from palm.messaging.payloads import ResultDecoder
+from palm.messaging.remote import resolve
+from palm.messaging.steps import Steps, Wake
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
 from palm.named_jobs.sender import SendOptions
 from palm.named_jobs.streams.reading import StreamState
-from palm.observe.ledger import Ledger
 
 MAX_NAME_LENGTH = 200
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Sequence
 
-from palm.client_core.core import ClientCore
-from palm.client_core.steps import client_closed_error
 from palm.core.kinds import kind_named
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
+from palm.messaging.core import ClientCore
+from palm.messaging.steps import client_closed_error
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, JobContext, Sink, Source
 from palm.named_jobs.iterable_sources import IterableSource, description_of

@@ -11,15 +11,15 @@ from functools import partial
 from itertools import chain, count, pairwise
 from typing import Any, Callable, Iterator, Mapping, Sequence
 
-from palm.client_core.core import ClientCore
-from palm.client_core.jobs.result_buffer import Chunk, ReducedIndexes, endings_of
-from palm.client_core.jobs.result_wait import ResultWait
-from palm.client_core.jobs.runner import JobRunner, MessageMetadata
-from palm.client_core.payloads import form_of_results
-from palm.client_core.steps import client_closed_error, run_steps
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
+from palm.messaging.core import ClientCore
+from palm.messaging.jobs.result_buffer import Chunk, ReducedIndexes, endings_of
+from palm.messaging.jobs.result_wait import ResultWait
+from palm.messaging.jobs.runner import JobRunner, MessageMetadata
+from palm.messaging.payloads import form_of_results
+from palm.messaging.steps import client_closed_error, run_steps
 from palm.named_jobs.progress import Ending, Inputs, JobStopped, Progress
 from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers

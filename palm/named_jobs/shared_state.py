@@ -9,9 +9,9 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any, Callable, Literal, Sequence, TypeVar
 
-from palm.client_core.core import ClientCore
 from palm.core.backoff import Backoff
 from palm.errors import JobTakenOver, JournalError, PalmError
+from palm.messaging.core import ClientCore
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import CaughtUp, Inputs, JobStopped, Progress
 from palm.named_jobs.records import results_of

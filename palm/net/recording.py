@@ -18,8 +18,10 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Frame, Header, Status
 from palm.errors import BadRequest
-from palm.observe.machine import boot_id, cores
-from palm.observe.record import (
+from palm.net.system.machine import boot_id, cores
+from palm.ports.host import CancelItems, Executor
+from palm.ports.transport import Arrival, Arrived, Peer, Sink, Transport
+from palm.wire.recording import (
     VERSION,
     CallEvent,
     Delivered,
@@ -29,8 +31,6 @@ from palm.observe.record import (
     UsageSample,
     encode_line,
 )
-from palm.ports.host import CancelItems, Executor
-from palm.ports.transport import Arrival, Arrived, Peer, Sink, Transport
 
 FLUSH_INTERVAL_S = 0.05
 FLUSHES_PER_CPU_SAMPLE = 4

@@ -18,7 +18,7 @@ from palm.net.children.external import ExternalAdapter
 from palm.net.children.process import ChildProcess
 from palm.net.children.python import PythonAdapter
 from palm.net.client_world import NetWorld
-from palm.observe.machine import thread_limit_env
+from palm.net.system.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, MarkCallback, Parent
 from palm.process.options import ServerOptions
 from palm.process.palm_command import environment

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from palm.errors import frame_in
-from palm.observe.logged_exception import exception_of
+from palm.runtime.logs.logged_exception import exception_of
 
 
 class JsonLines(logging.Formatter):

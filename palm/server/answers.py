@@ -8,10 +8,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from palm.client_core.steps import Steps, Wake
-from palm.client_core.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused, with_definite
+from palm.messaging.steps import Steps, Wake
+from palm.messaging.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import nested
 from palm.wire.worker import encode_answer, encode_refusal

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from palm.client_core.options import CallSpec
-from palm.client_core.steps import Steps, Wake
-from palm.client_core.stopwatch import POLL_INTERVAL_S
 from palm.core.route import RouteText
 from palm.core.store_data.protocol import FUNCTION, Op, Reply, Request
+from palm.messaging.options import CallSpec
+from palm.messaging.steps import Steps, Wake
+from palm.messaging.stopwatch import POLL_INTERVAL_S
 from palm.runtime.user_code.process_context import LocalStore, ProcessContext
 from palm.wire.store import read_request, write_reply
 

@@ -12,14 +12,14 @@ from typing import Any, Callable, Mapping, TypedDict
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client_core.core import ClientCore
-from palm.client_core.middleware import Headers
-from palm.client_core.options import Origin
-from palm.client_core.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, Stage, parse_route
 from palm.errors import BadRequest, DeadlineExpired, with_definite
+from palm.messaging.core import ClientCore
+from palm.messaging.middleware import Headers
+from palm.messaging.options import Origin
+from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from hashlib import blake2b
 
-from palm.client_core.steps import Steps, Wake
-from palm.client_core.store.handles import StoreOperations
 from palm.core.delivery.parts import path_of
 from palm.core.kinds import kind_of
 from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request
+from palm.messaging.steps import Steps, Wake
+from palm.messaging.store.handles import StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.wire.metadata import metadata_of
 

@@ -13,15 +13,15 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from palm.client_core.async_signal import AsyncSignal, arun_steps
-from palm.client_core.core import ClientCore
-from palm.client_core.steps import Steps, Wake, run_steps
-from palm.client_core.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.core.store.key_value import StoreContent
 from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request
 from palm.core.store_data.rows import LogEntry, Position
+from palm.messaging.async_signal import AsyncSignal, arun_steps
+from palm.messaging.core import ClientCore
+from palm.messaging.steps import Steps, Wake, run_steps
+from palm.messaging.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.runtime.user_code.process_context import MEMORY_STORE, is_served
 from palm.wire.store import read_request, write_reply

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Iterable, Mapping, NamedTuple, Sequence
 
-from palm.observe.ledger import Ledger
+from palm.core.ledger import Ledger
 from palm.sim.linearizable import Operation
 
 

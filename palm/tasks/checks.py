@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from palm.client_core.remote import RemoteMethod, inspect_method
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import BadRequest
+from palm.messaging.remote import RemoteMethod, inspect_method
 from palm.payloads.declared import UNDECLARED, DeclaredTypes, StringForm
 from palm.tasks.records import Queue
 from palm.tasks.requests import NewTask, TaskId, new_task

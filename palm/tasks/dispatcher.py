@@ -16,8 +16,8 @@ from functools import partial
 from math import inf
 from typing import Callable, Collection, Iterator, Mapping, Sequence, TypeVar
 
-from palm.client_core.core import ClientCore
 from palm.errors import PalmError
+from palm.messaging.core import ClientCore
 from palm.ports.journal import journal_timeout
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance

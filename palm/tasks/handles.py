@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Awaitable, Callable
 
-from palm.client_core.steps import Steps, Wake
+from palm.messaging.steps import Steps, Wake
 from palm.tasks.operations import TaskOperations
 from palm.tasks.records import TaskInfo
 from palm.tasks.states import TaskState

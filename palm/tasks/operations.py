@@ -1,6 +1,6 @@
 """The task operations that `Client` and `AsyncClient` share.
 
-The operations are generators that yield when they must wait, as described in `palm.client_core.steps`.
+The operations are generators that yield when they must wait, as described in `palm.messaging.steps`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from functools import partial
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar
 
-from palm.client_core.calls.caller import CALL_TIMEOUT_S
-from palm.client_core.core import ClientCore
-from palm.client_core.missing_servers import WAIT_WARNING_S
-from palm.client_core.options import check_seconds
-from palm.client_core.payloads import ResultDecoder
-from palm.client_core.remote import resolve
-from palm.client_core.steps import Steps, Wake
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
+from palm.messaging.calls.caller import CALL_TIMEOUT_S
+from palm.messaging.core import ClientCore
+from palm.messaging.missing_servers import WAIT_WARNING_S
+from palm.messaging.options import check_seconds
+from palm.messaging.payloads import ResultDecoder
+from palm.messaging.remote import resolve
+from palm.messaging.steps import Steps, Wake
 from palm.payloads.marks import remove_marks, tidy_if_json
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 from palm.runtime.client.route_text import route_text

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, Sequence
 
-from palm.client_core.message_errors import error_of, evidence_of
 from palm.core.message import Failure, Payload, Status, StoredRetry
 from palm.core.route import Route
 from palm.errors import FateUnknown, PalmError, with_definite
+from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
 from palm.tasks.records import Lane
 from palm.wire.failure import decode_failure

@@ -11,11 +11,11 @@ from itertools import islice
 from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
 from uuid import UUID
 
-from palm.client_core.options import check_priority, check_trace
-from palm.client_core.payloads import encoded_payload
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.journal.subscriptions import channel_id
+from palm.messaging.options import check_priority, check_trace
+from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
 from palm.ports.journal import Dialect
 from palm.tasks.names import is_django_route, task_name

@@ -6,7 +6,6 @@ from typing import Callable, Collection, Sequence
 
 import msgspec
 
-from palm.client_core.payloads import form_of_results
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.kinds import kind_named
@@ -14,6 +13,7 @@ from palm.core.message import Payload, Peer, Status, results_bytes
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Route, Stage
 from palm.errors import BadRequest, HandlerFailed, JobCancelled, PalmError
+from palm.messaging.payloads import form_of_results
 from palm.payloads.declared import StringForm, convert
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.checks import dead_end_error

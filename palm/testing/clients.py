@@ -17,14 +17,14 @@ from typing import Any, Protocol, Self, cast
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client.connection import ClientConnection
-from palm.client_core.jobs.async_results import AsyncJob
-from palm.client_core.jobs.job import Job, runner_of
-from palm.client_core.options import check_seconds
-from palm.client_core.remote import route_with_names
-from palm.client_core.steps import Steps, Value, Wake
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import ClientKilled, HarnessError, PalmError
+from palm.messaging.jobs.async_results import AsyncJob
+from palm.messaging.jobs.job import Job, runner_of
+from palm.messaging.options import check_seconds
+from palm.messaging.remote import route_with_names
+from palm.messaging.steps import Steps, Value, Wake
 from palm.named_jobs.run import AsyncRun, Run
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Callable, ClassVar, Sequence
 
-from palm.client_core.jobs.job import Job
 from palm.core.kinds import kind_named
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
+from palm.messaging.jobs.job import Job
 from palm.payloads.codecs import encode_value
 from palm.scenario.distributions import format_distribution
 from palm.scenario.document import Tree, quote, to_flow_style, unquote, write

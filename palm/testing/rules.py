@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Iterator, Sequence
 
 from palm.client.client import Client
-from palm.client_core.jobs.job import Job
+from palm.messaging.jobs.job import Job
 from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
 

@@ -140,7 +140,7 @@ class Finished(NamedTuple):
 
 
 class StoreChange(Protocol):
-    """One change to the key-value store. `palm.client_core.store.handles.Change` implements this interface."""
+    """One change to the key-value store. `palm.messaging.store.handles.Change` implements this interface."""
 
     @property
     def kind(self) -> str: ...

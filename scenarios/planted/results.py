@@ -70,7 +70,7 @@ BUGS = (
     ),
     Planted(
         "begun-anew-for-the-caller",
-        "client_core.jobs.streamed_results:StreamedResults.filter_partial",
+        "messaging.jobs.streamed_results:StreamedResults.filter_partial",
         prepend("early = early._replace(first=len(self._delivered))"),
         "a caller gets duplicate results when another instance reruns a generator",
         {"calls/stream": "exactly-once"},

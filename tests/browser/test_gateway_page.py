@@ -18,11 +18,11 @@ import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
 from palm import Client
-from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute
 from palm.gateway.live import snapshot
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import ClientView, Observation
 from palm.runtime.client.survey import InstanceStatus

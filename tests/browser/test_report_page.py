@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
+from palm.core.ledger import Ledger
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.lab.report import FrameLog, page
-from palm.observe.ledger import Ledger
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import Scenario, parse

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from palm.core.ledger import Ledger
 from palm.demo import work
-from palm.observe.ledger import Ledger
 from palm.process.palm_command import command, environment
 from tests.support import forked
 from tests.support.cluster import is_alive, palm, wait_gone, wait_until

@@ -11,7 +11,7 @@ import pytest
 
 from palm import Client, DeadLettered
 from palm.cli.main import main
-from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.wire.metadata import encode_metadata
 from tests.support.cluster import Cluster, cluster, palm
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from palm.cli.main import main
-from palm.observe.record import VERSION, CallEvent, RecordLine, encode_line
+from palm.wire.recording import VERSION, CallEvent, RecordLine, encode_line
 
 SERVER = """
 from palm import ButterflyServer

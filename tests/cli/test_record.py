@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from palm.lab.calibrate import calibrate
-from palm.observe.record import RecordLine, delays, read
+from palm.wire.recording import RecordLine, delays, read
 from tests.support.cluster import LETTERS, cluster, palm
 
 COUNT = 120

@@ -11,7 +11,7 @@ import pytest
 
 from palm import Client
 from palm.cli.main import main
-from palm.observe.machine import cores
+from palm.net.system.machine import cores
 from tests.support.cluster import LETTERS, Cluster, cluster, is_alive, palm, wait_gone, wait_until
 from tests.support.etcd import free_ports
 from tests.support.forking_cluster import children_of, forking_cluster

@@ -124,7 +124,7 @@ def test_timed_out_call_does_not_affect_the_next(client: Client, tmp_path: Path)
 
 def test_caller_that_wakes_late_gets_a_timeout(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine the message can expire first, but the caller set no deadline and must not see one."""
-    monkeypatch.setattr("palm.client_core.calls.caller.DEADLINE_FACTOR", 0.5)
+    monkeypatch.setattr("palm.messaging.calls.caller.DEADLINE_FACTOR", 0.5)
     with pytest.raises(WaitTimeout, match="no answer from letters.doze within 0.2 s"):
         client.call("letters.doze", b"20", timeout=0.2)
 

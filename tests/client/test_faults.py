@@ -12,8 +12,8 @@ from typing import Literal
 import pytest
 
 from palm import Client, DeadLettered
-from palm.client_core.dead_letters.file_store import DeadLetterStore
-from palm.observe.ledger import Ledger
+from palm.core.ledger import Ledger
+from palm.messaging.dead_letters.file_store import DeadLetterStore
 from tests.support.cluster import Cluster, cluster
 
 COUNT = 150

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import palm
-from palm.client_core.jobs.job import runner_of
 from palm.errors import BadRequest
+from palm.messaging.jobs.job import runner_of
 from palm.testing import simulate
 from palm.wire.metadata import MAX_HEADERS_BYTES, encode_metadata
 from tests.support.examples import seeds

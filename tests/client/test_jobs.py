@@ -257,10 +257,10 @@ def test_waiting_for_a_missing_server_logs_a_warning(
     client: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A server may start late, so even a wrong name is waited for. One warning is logged for all waiting callers."""
-    monkeypatch.setattr("palm.client_core.missing_servers.WAIT_WARNING_S", 0.2)
-    monkeypatch.setattr("palm.client_core.missing_servers.WARNING_INTERVAL_S", 2.0)
-    monkeypatch.setattr("palm.client_core.jobs.result_wait.WAIT_WARNING_S", 0.2)
-    monkeypatch.setattr("palm.client_core.calls.caller.WAIT_WARNING_S", 0.2)
+    monkeypatch.setattr("palm.messaging.missing_servers.WAIT_WARNING_S", 0.2)
+    monkeypatch.setattr("palm.messaging.missing_servers.WARNING_INTERVAL_S", 2.0)
+    monkeypatch.setattr("palm.messaging.jobs.result_wait.WAIT_WARNING_S", 0.2)
+    monkeypatch.setattr("palm.messaging.calls.caller.WAIT_WARNING_S", 0.2)
     for wait in (
         lambda: client.call("leters.echo", b"x", timeout=2.5),
         lambda: list(client.map([b"x"], "leters.echo", timeout=2.5)),

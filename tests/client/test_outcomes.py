@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from palm import HandlerFailed, MessageFailed, ReduceServer, RegisteredServer, WaitTimeout
-from palm.client_core.jobs.job import runner_of
+from palm.messaging.jobs.job import runner_of
 from palm.testing import simulate
 
 

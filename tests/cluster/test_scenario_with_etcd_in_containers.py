@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from palm.real.containers import IMAGE_VARIABLE, etcd_in_containers
-from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import parse
+from palm.testbed.containers import IMAGE_VARIABLE, etcd_in_containers
+from palm.testbed.run import run_real
 from tests.support.containers import etcd_image
 from tests.support.real_runs import COMMAND, cheap_processes
 

@@ -10,8 +10,8 @@ from itertools import islice
 import pytest
 
 from palm import Client, StoreRefused, WaitTimeout, WatchGap
-from palm.client_core.store.handles import Version
 from palm.core.store_data.protocol import MAX_VALUE_BYTES
+from palm.messaging.store.handles import Version
 
 Check = Callable[[Client], None]
 SERVERS = ("plain", "parallel")

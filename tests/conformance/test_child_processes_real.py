@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from palm import Client, WaitTimeout
-from palm.observe.machine import cores
+from palm.net.system.machine import cores
 from tests.conformance.child_processes import CHECKS, Check
 from tests.support import child_process_servers
 from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until

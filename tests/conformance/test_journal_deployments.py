@@ -16,13 +16,13 @@ import pytest
 
 from palm import AsyncClient, Client, JournalError
 from palm.cli.main import main
-from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
-from palm.client_core.dead_letters.journal_store import JournalDeadLetterStore
 from palm.errors import BadRequest
 from palm.journal import pool
 from palm.journal.schema import MIGRATIONS
 from palm.journal.subscriptions import channel_id
 from palm.journal.urls import database_at, open_journal
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.ports.journal import journal_timeout
 from tests.support import forked
 from tests.support.aio import in_loop
@@ -203,7 +203,7 @@ def test_timeouts_hold_while_a_table_is_locked_and_leave_no_session_waiting(lock
 
 
 def test_named_jobs_and_dead_letters_time_out_too(postgres_url: str, short_timeouts, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("palm.client_core.dead_letters.journal_store.WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("palm.messaging.dead_letters.journal_store.WRITE_TIMEOUT_S", 0.2)
     assert ids(postgres_url) == []
     store = JournalDeadLetterStore(postgres_url, str(tmp_path), "palm")
     with closing(Client(journal=postgres_url, timeout=0.2)) as client, psycopg.connect(postgres_url) as maintenance:

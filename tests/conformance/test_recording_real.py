@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from palm.lab.calibrate import as_yaml, calibrate
-from palm.observe.record import read
-from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load, parse
+from palm.testbed.run import run_real
+from palm.wire.recording import read
 from tests.support.real_runs import COMMAND, cheap_processes
 
 pytestmark = pytest.mark.conformance

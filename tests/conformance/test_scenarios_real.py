@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from palm.errors import HarnessError
-from palm.real.run import RealResult, run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load
+from palm.testbed.run import RealResult, run_real
 from tests.support.examples import ALL
 from tests.support.real_runs import COMMAND, cheap_processes
 

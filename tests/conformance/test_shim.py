@@ -9,11 +9,11 @@ import pytest
 from palm.errors import Indefinite, RegistryUnavailable
 from palm.net.etcd.registry import EtcdRegistry
 from palm.ports.registry import Put, WatchEvent
-from palm.real.clock import RealClock
-from palm.real.proxies import Proxies
-from palm.real.shim import ShimRegistry, ShimTransport
 from palm.sim.draws import Fixed
 from palm.sim.network import Cut, Ends, Hold, Link, Network, Twice
+from palm.testbed.clock import RealClock
+from palm.testbed.proxies import Proxies
+from palm.testbed.shim import ShimRegistry, ShimTransport
 from tests.support.aio import in_loop
 from tests.support.etcd import etcd
 from tests.support.zmq_world import ZmqWorld

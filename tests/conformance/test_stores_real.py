@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from palm import Client
-from palm.client_core.steps import Steps, Wake
 from palm.core.store_data.rows import StoreMember
+from palm.messaging.steps import Steps, Wake
 from palm.wire.store import decode_store, store_key
 from tests.conformance.stores import CHECKS, PAGE_KEYS, Check
 from tests.support import store_servers

@@ -20,10 +20,10 @@ from palm.core.event import (
     Offered,
     Opened,
 )
+from palm.core.ledger import Ledger
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness
 from palm.wire.fold import TABLE_CODEC
 from tests.core.invocations import finished

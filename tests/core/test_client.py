@@ -10,11 +10,11 @@ from palm.core.client.jobs import JobState
 from palm.core.client.window import MIN_WINDOW
 from palm.core.effect import Deliver, Demand, Dial, Ended, Ready, Send, SendControl, WatchServer
 from palm.core.event import Cancelled, Consumed, ControlReceived, InstanceDown, InstancesListed, InstanceUp, SourceEnded
+from palm.core.ledger import Ledger
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Over, Ping, Pong, Refused, Status, Welcome
 from palm.core.peers.links import Links
 from palm.errors import NoSuchFunction
-from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer
 from tests.core.nodes import Client, instance_of, latest_ping, peer_of

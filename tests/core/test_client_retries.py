@@ -10,6 +10,7 @@ from palm.core.client.resending import MAX_ATTEMPTS
 from palm.core.delivery.quarantine import MAX_DEATHS, MAX_SUSPECTS
 from palm.core.effect import Send
 from palm.core.event import Bounced, Cancelled, ControlReceived, InstancesListed, InstanceUp
+from palm.core.ledger import Ledger
 from palm.core.message import (
     DeadLetterPayload,
     Death,
@@ -22,7 +23,6 @@ from palm.core.message import (
     Welcome,
     WhoHas,
 )
-from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
 from tests.core.client_jobs import ONE, TWO, S, ready, report_lost, sent_by_peer, two_stages
 from tests.core.nodes import BEGIN, JOB, Client, batch_of, instance_of, latest_ping, peer_of

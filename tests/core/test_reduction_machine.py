@@ -15,10 +15,10 @@ from hypothesis.stateful import initialize, invariant, precondition, rule, run_s
 from palm.core.client.node import ClientNode
 from palm.core.effect import Invoke
 from palm.core.event import Consumed, Finished, InstanceUp, JobSpec, Opened, SourceEnded
+from palm.core.ledger import Ledger
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import Folding, Span, UserCode, fold_tables
 from palm.core.server.node import ServerNode
-from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_partial, encode_parts, encode_table
 from tests.core.nodes import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System

@@ -38,11 +38,11 @@ from palm.core.event import (
     Opened,
     SourceEnded,
 )
+from palm.core.ledger import Ledger
 from palm.core.message import Frame, Instance, Payload, Peer, Status
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control

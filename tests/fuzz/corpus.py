@@ -16,12 +16,12 @@ from google.protobuf.message_factory import GetMessageClass
 
 from palm.core.message import Header, Hello
 from palm.fake_etcd.member import CALLS
-from palm.observe.record import VERSION, CallEvent, FrameEvent, RecordLine, encode_line
 from palm.wire import etcd, gateway_pb2, palm_pb2, store_pb2, worker_pb2
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
 from palm.wire.record import encode_instance, instance_key
+from palm.wire.recording import VERSION, CallEvent, FrameEvent, RecordLine, encode_line
 from palm.wire.worker import PREFIX_BYTES
 from tests.core.nodes import BOTH, JOB, batch_of, instance_of, peer_of
 from tests.fuzz.readers import SCENARIOS

@@ -13,7 +13,7 @@ WATCHED = {
     "wire": ("palm.wire", "palm.payloads", "palm.core.server", "palm.core.peers.callers"),
     "handshake": ("palm.wire.control", "palm.wire.codec", "palm.core.peers.callers"),
     "scenarios": ("palm.scenario",),
-    "recordings": ("palm.observe",),
+    "recordings": ("palm.wire.recording", "palm.wire.recording_rows"),
     "registry": ("palm.dev_registry", "palm.fake_etcd"),
 }
 """The modules to instrument, if not `palm.wire` and `palm.payloads`. Instrumenting all of PALM would take minutes."""

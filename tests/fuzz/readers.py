@@ -15,9 +15,8 @@ from palm.core.server.node import ServerNode
 from palm.errors import BadFrame, BadRecord, BadRequest, PalmError, ScenarioError
 from palm.fake_etcd.member import CALLS, Etcd
 from palm.fake_etcd.values import EtcdRefused
-from palm.observe import record as recording
 from palm.scenario import scenario
-from palm.wire import client_record, etcd, fold, gateway, record, secure_record, store, worker
+from palm.wire import client_record, etcd, fold, gateway, record, recording, secure_record, store, worker
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack

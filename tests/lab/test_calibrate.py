@@ -9,11 +9,11 @@ import pytest
 
 from palm.errors import BadRecord, ScenarioError
 from palm.lab.calibrate import as_yaml, calibrate
-from palm.observe.record import CallEvent, FrameEvent, ProcessRecord, UsageSample
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, parse
 from palm.scenario.targets import LOCAL
 from palm.sim.draws import Distribution, DrawKey, Fixed, LogNormal, Uniform
+from palm.wire.recording import CallEvent, FrameEvent, ProcessRecord, UsageSample
 
 US, MS = 1_000, 1_000_000
 COUNT = 600

@@ -12,7 +12,7 @@ from palm.lab import score as score_module
 from palm.lab.mutation import prepend
 from palm.lab.planted import Planted
 from palm.lab.score import CONTROL, score
-from palm.observe.machine import cores
+from palm.net.system.machine import cores
 from tests.lab import bad_runs
 from tests.support.planted import PLANTED
 

@@ -17,8 +17,8 @@ import pytest
 from aiohttp import ClientSession, web
 
 from palm import Client, errors
-from palm.client_core.store.handles import Store
 from palm.gateway.problems import STATUS
+from palm.messaging.store.handles import Store
 from palm.wire import gateway_pb2 as pb
 from palm.wire.gateway import error_name
 from tests.gateway.conftest import Served, gateway

@@ -14,11 +14,11 @@ from palm.errors import BadRequest
 from palm.net.children.blocking_worker import BlockingWorker
 from palm.process.in_simulator import simulated
 from palm.process.palm_command import environment
-from palm.real.run import run_real
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.server.other_languages import server_class
+from palm.testbed.run import run_real
 from palm.testing import simulate
 from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.languages import features

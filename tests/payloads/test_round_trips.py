@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from palm.client_core.payloads import ResultDecoder, encoded_payload
+from palm.messaging.payloads import ResultDecoder, encoded_payload
 from palm.payloads.codecs import BadPayload, codec_of, encode_value, form_of
 from palm.payloads.json_codec import json_codec
 from palm.runtime.user_code.declarations.type_hints import with_codec

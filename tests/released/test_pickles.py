@@ -35,3 +35,15 @@ def test_pickled_values_load_with_every_field(release: str) -> None:
 def test_other_former_modules_are_not_invented() -> None:
     with pytest.raises(ModuleNotFoundError, match="palm.client.tasks.dispatcher"):
         import_module("palm.client.tasks.dispatcher")
+
+
+@pytest.mark.parametrize(
+    ("former", "current"),
+    [
+        ("palm.client_core.jobs.job", "palm.messaging.jobs.job"),
+        ("palm.observe.ledger", "palm.core.ledger"),
+        ("palm.real.etcd", "palm.testbed.etcd"),
+    ],
+)
+def test_renamed_module_is_imported_once_under_both_names(former: str, current: str) -> None:
+    assert import_module(former) is import_module(current)

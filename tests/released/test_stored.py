@@ -9,11 +9,11 @@ from pathlib import Path
 
 import lmdb
 
-from palm.client_core.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
 from palm.net.recording import Tape
-from palm.observe.record import read
 from palm.wire.metadata import encode_metadata
 from palm.wire.record import decode_instance, encode_instance, instance_key
+from palm.wire.recording import read
 from tests.support.cluster import cluster
 
 GUESTS = str(Path(__file__).parents[2] / "examples" / "store" / "guests.py")

@@ -14,8 +14,8 @@ from palm.core.event import Finished
 from palm.core.message import Batch, Direction, Failure, Header, JobId, Peer, Status
 from palm.core.route import parse_route
 from palm.errors import BadRequest
-from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages, Parent
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.invoke import CHILD_EXIT_TIMEOUT_NS, Invoker
 from palm.runtime.user_code.runner import Raised
 from palm.sim.kernel import NANOSECONDS

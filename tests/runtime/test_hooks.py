@@ -14,7 +14,7 @@ from palm.core.kinds import ScatterPolicy, traits_of
 from palm.errors import BadRequest
 from palm.net.children import child_main
 from palm.net.threads.executor import ThreadExecutor
-from palm.observe.log_ring import LogRing
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.lifecycle.hooks import Lifecycle, lifecycle_of, run_hook

@@ -16,7 +16,7 @@ from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Status, TaskKind
 from palm.core.route import parse_route
-from palm.observe.log_ring import LogRing
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.envelope import current
 from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.queues.fold import ReductionSettings

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.observe.ledger import Ledger
+from palm.core.ledger import Ledger
 from palm.scenario import load
 from palm.scenario.checks.checkers import (
     CheckResult,

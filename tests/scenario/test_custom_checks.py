@@ -7,10 +7,10 @@ from typing import Callable
 
 import pytest
 
-from palm.real.run import run_real
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
+from palm.testbed.run import run_real
 from tests.support.real_runs import COMMAND, cheap_processes
 
 SERVERS = """

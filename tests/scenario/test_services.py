@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from palm.errors import ScenarioError
-from palm.real.capabilities import unsupported_parts
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, parse
+from palm.testbed.capabilities import unsupported_parts
 
 SERVERS = """
 import os

@@ -130,7 +130,7 @@ def test_job_uses_all_of_a_low_rate_and_no_more(server, log):
 
 
 def test_job_does_not_time_out_behind_a_low_rate_at_a_later_stage(server, monkeypatch):
-    monkeypatch.setattr("palm.client_core.jobs.result_wait.STALL_TIMEOUT_S", 20)
+    monkeypatch.setattr("palm.messaging.jobs.result_wait.STALL_TIMEOUT_S", 20)
     with simulate(server, name="front", seed=1, service_s=0) as sim:
         sim.serve(server, name="work", instances=3, service_s=0)  # each may make a call every 30 s
         sim.run(1)

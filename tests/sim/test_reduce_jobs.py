@@ -246,7 +246,7 @@ STALL_TIMEOUT_S = 10
 
 @pytest.fixture
 def short_stall_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.client_core.jobs.result_wait.STALL_TIMEOUT_S", STALL_TIMEOUT_S)
+    monkeypatch.setattr("palm.messaging.jobs.result_wait.STALL_TIMEOUT_S", STALL_TIMEOUT_S)
 
 
 def pausing(before: int, after: int):

@@ -208,7 +208,7 @@ class InOrder(palm.SinkServer):
 def test_long_at_most_once_message_is_not_taken_for_lost(server, route, monkeypatch):
     """The message outlasts the stall timeout, and the timeout for confirmation after idle connections have closed."""
     monkeypatch.setattr("palm.core.client.resending.LOST_AFTER_NS", 10 * 10**9)
-    monkeypatch.setattr("palm.client_core.jobs.result_wait.STALL_TIMEOUT_S", 20)
+    monkeypatch.setattr("palm.messaging.jobs.result_wait.STALL_TIMEOUT_S", 20)
     with Simulation(seed=1) as sim:
         sim.serve(server, name="work", instances=MIN_SUBSET + 1, functions=["run"], service_s=0)
         if "plain.split" in route:

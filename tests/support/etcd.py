@@ -27,7 +27,7 @@ from typing import Literal
 import grpc
 
 from palm.net.etcd.settings import EtcdSettings
-from palm.real.etcd import Ports, find_wheel_program
+from palm.testbed.etcd import Ports, find_wheel_program
 from palm.wire import etcd as wire
 from tests.support.tools import find_program, is_expected, require
 

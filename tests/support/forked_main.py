@@ -38,7 +38,7 @@ PRELOADED = {
         "palm.cli.main",
         "palm.cli.simulate",
         "palm.public",
-        "palm.real.process",
+        "palm.testbed.process",
         "palm.testing.simulate",
     ),
 }

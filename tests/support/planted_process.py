@@ -7,7 +7,7 @@ import os
 import sys
 from contextlib import ExitStack
 
-from palm.real.process import main
+from palm.testbed.process import main
 
 if __name__ == "__main__":
     *bugs, start, requests = sys.argv[1:]

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from math import inf
 from typing import TypeVar
 
-from palm.real import proxy as base
+from palm.testbed import proxy as base
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
 CPU_BOUND = (
-    *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
+    *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "runtime", "scenario")),
     *(f"tests/{name}/" for name in ("payloads", "scenarios", "sim", "system", "testing", "wire")),
     "examples/",
     "tests/test_house.py",
@@ -40,7 +40,7 @@ SLOWEST = (
     "tests/test_docs.py",
     "tests/typing/",
     *(f"tests/{name}/" for name in ("django", "process", "connectors", "net", "browser", "conformance", "hosts")),
-    *(f"tests/{name}/" for name in ("languages", "real", "released", "bench", "gateway", "cli", "client")),
+    *(f"tests/{name}/" for name in ("languages", "testbed", "released", "bench", "gateway", "cli", "client")),
     "tests/system/test_generated_clusters.py",
     "tests/sim/test_scheduling.py",
     "tests/lab/",

@@ -10,8 +10,8 @@ import pytest
 
 from palm import Client, DeadLettered
 from palm.client.connection import dead_letters_in
-from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
-from palm.client_core.dead_letters.journal_store import FILE_ID_OFFSET, JournalDeadLetterStore
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.journal_store import FILE_ID_OFFSET, JournalDeadLetterStore
 from palm.wire.metadata import encode_metadata
 from tests.support.cluster import cluster
 

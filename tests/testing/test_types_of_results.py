@@ -9,8 +9,8 @@ from typing import assert_type
 import pytest
 
 from palm import AsyncClient, HandlerFailed, Job, PalmError, RegisteredServer
-from palm.client_core.jobs.async_results import AsyncJob, AsyncResults
-from palm.client_core.jobs.results import Results
+from palm.messaging.jobs.async_results import AsyncJob, AsyncResults
+from palm.messaging.jobs.results import Results
 from palm.testing import simulate
 
 

@@ -13,9 +13,9 @@ from html import escape
 from importlib.resources import files
 from typing import Mapping
 
+from palm.core.ledger import Ledger
 from palm.lab.report.columns import columns
 from palm.lab.report.summary import Sentence, summarize
-from palm.observe.ledger import Ledger
 from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario

@@ -29,9 +29,9 @@ from typing import Any, NamedTuple
 from palm.errors import location_in
 from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
-from palm.observe.log_ring import log_to_parent, restore_logging
-from palm.observe.logged_exception import exception_of
 from palm.runtime.children.server import ChildServer
+from palm.runtime.logs.logged_exception import exception_of
+from palm.runtime.logs.ring import log_to_parent, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of
 from palm.wire import worker

@@ -15,11 +15,11 @@ from typing import Any
 
 from palm.core.backoff import Backoff
 from palm.core.message import Header, JobId
-from palm.observe.log_ring import RING, LogRing, store_record
 from palm.ports.child import Child, ChildConfig, MarkCallback, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.concurrent_call import CLEANUP_NS, NOTICE_CANCELLATION_NS, ConcurrentCall
 from palm.runtime.children.queue import ChildBatch
+from palm.runtime.logs.ring import RING, LogRing, store_record
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.results.routing import ResultStream
 

@@ -11,8 +11,8 @@ from typing import Any
 from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
 from palm.core.message import Header
-from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.functions import (
     Function,
     as_key_function,

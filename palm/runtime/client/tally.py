@@ -6,8 +6,8 @@ from collections import Counter
 from typing import Callable, Mapping, Sized
 
 from palm.core.client.jobs import JobState
+from palm.core.ledger import Ledger
 from palm.core.route import Route, Stage
-from palm.observe.ledger import Ledger
 from palm.runtime.client.route_text import route_text
 from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
 

@@ -15,9 +15,9 @@ from typing import Any, Callable, Mapping, Protocol
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN, SCHEMAS_REQUEST
-from palm.observe.log_ring import MAX_LINES, LogRing
 from palm.ports.host import Host
 from palm.runtime.instance_setup import InstanceSettings
+from palm.runtime.logs.ring import MAX_LINES, LogRing
 from palm.runtime.user_code.declarations.json_schemas import describe_functions
 from palm.runtime.user_code.declarations.signatures import Signature
 from palm.runtime.user_code.invoke import Invoker

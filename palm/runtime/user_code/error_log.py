@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from palm.core.message import Failure, PayloadForm
 from palm.core.text.printable import printable_lines
-from palm.observe.log_ring import restore_logging
-from palm.observe.logged_exception import LoggedException
+from palm.runtime.logs.logged_exception import LoggedException
+from palm.runtime.logs.ring import restore_logging
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 
 LOG = logging.getLogger("palm.server")

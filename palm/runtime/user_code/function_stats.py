@@ -9,7 +9,7 @@ from typing import Sequence
 from palm.core.message import Failure, FunctionCounts, Payload, Status
 from palm.core.text.printable import one_line
 from palm.errors import format_exception_line, location_in
-from palm.observe.quantiles import Quantiles
+from palm.runtime.user_code.quantiles import Quantiles
 
 MS = 1_000_000
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Iterator, Mapping, Sequence
 
-from palm.observe.ledger import Ledger
+from palm.core.ledger import Ledger
 from palm.scenario.checks.verdict import CheckResult as CheckResult
 from palm.scenario.checks.verdict import Verdict as Verdict
 from palm.scenario.checks.verdict import (

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar, overload
 
 from palm.errors import BadRequest
-from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor, Host, Timer
 from palm.runtime.health import InstanceHealth
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.declarations.introspection import marked_methods
 from palm.runtime.user_code.declarations.options import nanoseconds

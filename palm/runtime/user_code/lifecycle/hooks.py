@@ -6,8 +6,8 @@ import traceback
 from typing import Any, Callable, NamedTuple
 
 from palm.errors import location_in
-from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.decorated import keep_async
 from palm.runtime.user_code.lifecycle.health_checks import HealthCheck, health_checks_of
 from palm.runtime.user_code.lifecycle.method_calls import call_method

@@ -8,8 +8,8 @@ from __future__ import annotations
 import inspect
 from typing import Any, Callable
 
-from palm.observe.log_ring import RING, LogRing, restore_logging
 from palm.ports.host import Executor
+from palm.runtime.logs.ring import RING, LogRing, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
 
 

@@ -8,9 +8,9 @@ from typing import Protocol
 
 from palm.core.effect import Invoke
 from palm.core.message import TaskKind
-from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor, Host
 from palm.runtime.health import InstanceHealth
+from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.queues.reporter import Reporter
 from palm.runtime.user_code.results.outcomes import Outcomes

@@ -33,7 +33,7 @@ from palm.core.reduction.folding import (
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
 from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
-from palm.observe.log_ring import RING
+from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext

@@ -1,1 +1,0 @@
-"""The machinery under the clients, tasks and named jobs: calls, jobs, store handles and dead letters."""

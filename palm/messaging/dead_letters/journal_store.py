@@ -1,0 +1,99 @@
+"""Saves dead letters in the configured journal database, so that they survive the loss of a container's local disk."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+from functools import cached_property
+from typing import Sequence
+
+from palm.errors import PalmError
+from palm.messaging.dead_letters.file_store import (
+    HAS_HEADERS,
+    MAX_LETTERS,
+    DeadLetterStore,
+    LetterRow,
+    StoredDeadLetter,
+    insert_statement,
+    needs_headers,
+    stored_letter,
+)
+from palm.ports.journal import Journal, Transaction, timed_transaction
+
+FILE_ID_OFFSET = 1_000_000_000
+"""An offset that is added to the ids of dead letters in the local file, so that they cannot collide with ids in the
+journal.
+"""
+
+WRITE_TIMEOUT_S = 10.0
+"""How long a save waits for a silent journal before it uses the local file. The process cannot exit until then."""
+
+_HAS_HEADERS = {
+    "sqlite": HAS_HEADERS.format(table="palm_dead_letters"),
+    "postgresql": "SELECT 1 FROM pg_attribute WHERE attrelid = 'palm_dead_letters'::regclass AND attname = 'headers'",
+}
+
+
+class JournalDeadLetterStore(DeadLetterStore):
+    """The dead letters in a journal, together with those in the local file.
+
+    The local file contains the dead letters that were saved before a journal was configured, and those that could not
+    be written to the journal.
+    """
+
+    def __init__(self, url: str, folder: str, namespace: str, *, max_letters: int = MAX_LETTERS) -> None:
+        super().__init__(folder, namespace, max_letters=max_letters)
+        self._url = url
+
+    @cached_property
+    def _journal(self) -> Journal:
+        from palm.journal.urls import open_journal  # most clients never have a dead letter
+
+        return open_journal(self._url)
+
+    @property
+    def location(self) -> str:
+        return f"the journal {self._journal.url}"
+
+    def version(self) -> object:
+        with timed_transaction(self._journal, None, read_only=True) as tx:
+            sql = "SELECT COUNT(*), MAX(id) FROM palm_dead_letters WHERE namespace = ?"
+            return super().version(), tx.execute(sql, [self._namespace])
+
+    def _write(self, rows: Sequence[LetterRow]) -> None:
+        try:
+            with closing(self._journal) as journal, timed_transaction(journal, WRITE_TIMEOUT_S) as tx:
+                if needs_headers(rows) and not self._has_headers(tx):
+                    if_missing = "IF NOT EXISTS" if journal.dialect == "postgresql" else ""  # writers can overlap there
+                    tx.execute(f"ALTER TABLE palm_dead_letters ADD COLUMN {if_missing} headers TEXT")
+                storable = [(*row[:6], row[6].replace("\0", "\\0"), *row[7:]) for row in rows]
+                tx.executemany(*insert_statement("palm_dead_letters", storable))
+                tx.execute(
+                    "DELETE FROM palm_dead_letters WHERE id IN (SELECT id FROM (SELECT id, COUNT(*) OVER newer AS "
+                    "letters, SUM(LENGTH(payload)) OVER newer AS size FROM palm_dead_letters WHERE namespace = ? "
+                    "WINDOW newer AS (ORDER BY id DESC)) AS totals WHERE letters > ? OR size > ?)",
+                    [self._namespace, self._max_letters, self._max_bytes],
+                )
+        except PalmError as error:
+            logging.getLogger("palm.client").warning("saving %d dead letters in %s: %s", len(rows), self.path, error)
+            super()._write(rows)
+
+    def remove(self, ids: Sequence[int]) -> int:
+        count = super().remove([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
+        with timed_transaction(self._journal, None) as tx:
+            sql = "DELETE FROM palm_dead_letters WHERE id = ? AND namespace = ? RETURNING id"
+            return count + sum(len(tx.execute(sql, [id, self._namespace])) for id in ids if id < FILE_ID_OFFSET)
+
+    def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
+        in_file = super()._select(with_payloads, None if letter_id is None else letter_id - FILE_ID_OFFSET)
+        with timed_transaction(self._journal, None, read_only=True) as tx:
+            payload, headers = "payload" if with_payloads else "NULL", "headers" if self._has_headers(tx) else "NULL"
+            rows = tx.execute(
+                f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
+                f"{headers} FROM palm_dead_letters WHERE namespace = ? AND id BETWEEN ? AND ? ORDER BY id",
+                [self._namespace, letter_id or 0, letter_id or FILE_ID_OFFSET],
+            )
+        return [stored._replace(id=stored.id + FILE_ID_OFFSET) for stored in in_file] + list(map(stored_letter, rows))
+
+    def _has_headers(self, tx: Transaction) -> bool:
+        return bool(tx.execute(_HAS_HEADERS[self._journal.dialect]))

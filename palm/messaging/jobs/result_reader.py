@@ -1,0 +1,66 @@
+"""`ResultReader`, the logic that the blocking and the async iterator over a job's results share."""
+
+from __future__ import annotations
+
+from typing import Any, Callable
+
+from palm.messaging.core import ClientCore
+from palm.messaging.jobs.message_outcomes import Outcome, OutcomeReader
+from palm.messaging.jobs.progress import ProgressBar
+from palm.messaging.jobs.result_wait import ResultWait
+from palm.messaging.jobs.runner import JobRunner
+
+SKIPPED: Any = object()
+"""Stands for a failed message of a job with `errors="skip"`."""
+
+
+class ResultReader:
+    """Reads one submitted job for its iterator, which does the waiting.
+
+    The iterator gets an item from `pop`, or else from `waits.wait_for`, and yields the item's `value_of`.
+    """
+
+    def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None, progress: bool) -> None:
+        self.job = job
+        self.waits = ResultWait(core, job, timeout)
+        self.bar = ProgressBar(job) if progress else None
+        self.pop: Callable[[], Any] = job.pop
+        self._last_undecodable: int | None = None
+
+    def read_outcomes(self) -> None:
+        """Read an `Outcome` for each message instead of the results. Raises ValueError if results were already read."""
+        self.pop = OutcomeReader(self.job).pop
+
+    def value_of(self, item: Any) -> Any:
+        """Return the value to yield for an item, or `SKIPPED`. Raises the item's error if the job asks for that."""
+        job, value = self.job, item
+        if self.bar is not None:
+            self.bar.step(item.sequence if type(item) is Outcome else item[0])
+        if type(item) is not Outcome:
+            sequence, value = item
+            is_result = isinstance(value, bytes)
+            if is_result and job.decoder is not None:
+                value, is_result = job.decoder.try_decode(sequence, value, job.route[-1])
+                if not is_result and sequence != self._last_undecodable:
+                    self._last_undecodable = sequence  # the results of one message are consecutive
+                    job.undecodable += 1
+            if not is_result and job.errors == "raise":
+                raise value
+            if not is_result and job.errors == "skip":
+                return SKIPPED
+        return value
+
+    async def leave(self, error: BaseException | None) -> BaseException | None:
+        """Finish the job's middleware, because the iterator raises `error` or is closed. Returns any new exception."""
+        if self.bar is not None:
+            if self.job.is_closed and not self.job.is_abandoned and error is not None:
+                self.bar.step(None)  # the last messages may have had no result
+            self.bar.stop()  # free the terminal line for the traceback
+        scope = self.job.take_scope()
+        return None if scope is None else await scope.leave(error)
+
+    def drop(self) -> None:
+        """Give up the results, because the iterator has been garbage-collected."""
+        self.job.abandon_results()
+        if scope := self.job.take_scope():
+            scope.drop()

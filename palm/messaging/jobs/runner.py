@@ -1,0 +1,578 @@
+"""The implementation of a `Job`: opens the job in the client engine, and buffers its results for the caller."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
+
+from palm.core.effect import Deliver
+from palm.core.event import JobSpec
+from palm.core.ledger import Ledger
+from palm.core.message import Early
+from palm.core.route import RouteText
+from palm.errors import ClientClosed, PalmError, PayloadTooLarge
+from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.jobs.failure_log import FailureLog, log_job_error
+from palm.messaging.jobs.list_feed import ListFeed
+from palm.messaging.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer, totals_of
+from palm.messaging.jobs.retained_payloads import RetainedPayloads
+from palm.messaging.jobs.streamed_results import StreamedResults
+from palm.messaging.message_errors import dead_letters_of, with_reduction_key
+from palm.messaging.middleware import JobScope
+from palm.messaging.options import Errors, Origin
+from palm.messaging.payloads import ResultDecoder, encoded_payload, results_have_marks
+from palm.payloads.declared import StringForm
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.tally import length_of
+from palm.runtime.client.world import ClientWorld, Feed, Offer
+
+CALLER, NO_CONSUMER = "caller", "nobody"
+"""The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the
+results are discarded.
+"""
+
+MAX_DEAD_LETTERS = 1_000
+"""The number of dead letters that a job keeps in memory."""
+
+
+FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
+"""A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
+callbacks: one for payloads and one for the end of the iterable.
+"""
+
+MessageMetadata = Callable[[range], Sequence[bytes] | None]
+"""A callback that returns the encoded metadata of individual messages, given their sequence numbers. The callback runs
+on the I/O thread, once for each group of payloads that has been read, and must not block or raise.
+"""
+
+
+class JobRunner:
+    """Passes a job's payloads from the user's iterable to the client engine, which runs on the I/O thread, and the
+    results from the engine to the thread that consumes them.
+
+    Results are buffered until the caller pops them, up to the job's limit on messages in flight. If the caller abandons
+    the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
+    to completion, its results are discarded and its failures are logged.
+
+    This class uses no lock. Where the caller's thread and the I/O thread can race, each sets its own flag before it
+    reads the other thread's flag, so at least one of them sees both flags set.
+    """
+
+    def __init__(
+        self,
+        source: Iterable[bytes] | AsyncIterable[bytes],
+        spec: JobSpec,
+        route_text: RouteText,
+        *,
+        ordered: bool,
+        errors: Errors,
+        returns: Any,
+        max_payload_bytes: int,
+        dead_letter_store: DeadLetterStore | None,
+        on_closed: Callable[[JobRunner], None],
+        message_metadata: MessageMetadata | None,
+    ) -> None:
+        """`on_closed` is called when a job whose results are being discarded has finished."""
+        if errors not in ("raise", "yield", "skip"):
+            raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
+        self.source = source
+        self.payloads = RetainedPayloads(source)
+        self._length = length_of(source)
+        self.spec = spec
+        self.route = spec.route
+        self.max_payload_bytes = max_payload_bytes
+        self._message_metadata = message_metadata
+        self._offered = self._offered_bytes = 0
+        self._deferred_demand: list[tuple[int, int]] = []
+        self._wants_outcomes = False
+        self.reduces = False
+        """Whether the route has a reduction. This is set before the first payload is read."""
+        self.decoder = None if returns is None else ResultDecoder(returns)
+        self._form = StringForm.OTHER
+        self.number: int | None = None
+        self.has_ended = False
+        self.error: BaseException | None = None
+        """The error that made the whole job fail. Either the job was refused, or its payload iterable raised an
+        exception. The error is raised after the last result.
+        """
+        self.engine: ClientEngine | None = None
+        self._world: ClientWorld | None = None
+        self._feed: Feed | None = None
+        self._make_feed: FeedFactory | None = None
+        self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
+        self._source_has_ended = False
+        self._source_error: PalmError | None = None
+        self.ordered = ordered
+        self.errors: Errors = errors
+        self.scope: JobScope | None = None
+        """The middleware that is active for this job, from submission until the result iterator ends."""
+        self._route_text = route_text
+        self._dead_letter_store = dead_letter_store
+        self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
+        self.is_part_of_named_job = False
+        """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
+        handles the dead letters, and this job does neither.
+        """
+        self.origin: Origin | None = None
+        """The server function that streams this job's results, if any."""
+        self.was_submitted = False
+        self.is_ready = False
+        self.is_closed = False
+        """Whether the job has ended and no more results will be consumed."""
+
+        self.client: object = None
+        """A reference that keeps the client alive while the job runs, because a client closes when it is
+        garbage-collected.
+        """
+        self._wake: Callable[[], None] = lambda: None
+        self._watchers: list[Callable[[], None]] = []
+        self._on_closed = on_closed
+        self._is_reading = False
+        self.is_abandoned = False
+        """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
+        self._is_cancelled = False
+        self._failure_log: FailureLog | None = None
+        self._streamed_results: StreamedResults | None = None
+        self._report_interval = max(1, spec.window >> 2)
+        self.buffer = self._new_buffer()
+        self._last_ledger = Ledger()
+        self.undecodable = 0
+        """The number of messages that the engine has delivered, but with a result that does not fit `returns`. The
+        caller sees these messages fail, so the ledger counts them as failed.
+        """
+        self._emitted = 0
+
+    # -- setup and consumption ----------------------------------------------------------------------------------------
+
+    def stream_results(self, origin: Origin | None = None) -> None:
+        """Deliver the results of the job's only message while its function is still running.
+
+        Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
+        not started.
+        """
+        self._streamed_results, self.spec.early = StreamedResults(), True
+        self._consumer["is"], self.origin = CALLER, origin
+
+    def attach(self, wake: Callable[[], None], make_feed: FeedFactory | None) -> None:
+        """Set the callbacks that depend on who submits the job, before the job is opened.
+
+        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `make_feed`
+        replaces the default reader of the payload iterable.
+        """
+        self._wake, self._make_feed = wake, make_feed
+
+    def open(self, world: ClientWorld, engine: ClientEngine) -> None:
+        """Open the job in the engine. Runs on the I/O thread."""
+        self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
+        self.number = engine.new_number()
+        if self._length is not None:
+            engine.tally.totals[self.number] = self._length
+        if self.origin is not None:
+            engine.tally.add_call(self.origin.function, self.route[0])
+        engine.open(self.number, self, self.spec, self._deliver_early if self.spec.early else None)
+        if self._is_cancelled:
+            engine.cancel(self.number)
+        if self._source_error is not None:
+            self._source_ended(self._source_error)
+        if self.is_abandoned:
+            self._start_discarding()
+        self._notify()
+
+    def pop(self) -> Outcome | None:
+        """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
+        if not self._is_reading and not self._claim_results():
+            return None
+        buffer = self.buffer
+        outcome = buffer.pop()
+        if buffer.consumed >= self._report_interval:
+            self.report_consumed()
+        return outcome
+
+    def claim_outcomes(self) -> None:
+        """Keep each payload until the caller has read its outcome. Raises ValueError if results were already read."""
+        if self._is_reading or self._streamed_results is not None:
+            raise ValueError(
+                "outcomes() must be called once, on a job from submit or map whose results you have not read"
+            )
+        self._wants_outcomes = True
+        self._claim_results()
+
+    def pop_chunk(self) -> Chunk | None:
+        """Return the next batch of outcomes, or None if there is none yet.
+
+        The caller must then mark the outcomes as consumed with `report_chunk` or `count_message`.
+        """
+        return self.buffer.pop_chunk() if self._is_reading or self._claim_results() else None
+
+    def count_message(self, ending: Ending) -> None:
+        self.buffer.count_message(ending)
+        if self.buffer.consumed >= self._report_interval:
+            self.report_consumed()
+
+    def report_chunk(self, chunk: Chunk) -> None:
+        self.report(*totals_of(chunk))
+
+    def _new_buffer(self) -> ResultBuffer:
+        return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
+
+    def take_scope(self) -> JobScope | None:
+        """Return the job's active middleware scope. The caller becomes responsible for finishing the middleware. Later
+        calls return None.
+        """
+        scope, self.scope = self.scope, None
+        return scope
+
+    def take_error(self) -> BaseException | None:
+        """Return and clear the error that failed the whole job, if any."""
+        error, self.error = self.error, None
+        return error
+
+    def report_consumed(self) -> None:
+        """Report to the client engine how many results the caller has consumed. Called periodically, and before the
+        caller waits.
+        """
+        self.report(*self.buffer.count())
+
+    def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
+        """Report that the caller has consumed outcomes, so that the job can send more messages. `outcomes` is the
+        number of outcomes consumed. `results` is the number of those outcomes that succeeded, and `payload_bytes` is
+        the total size of their results.
+        """
+        if not outcomes or self._world is None or self.engine is None or self.number is None:
+            return
+        engine, number = self.engine, self.number
+
+        def report() -> None:
+            engine.taken(number, outcomes, results, payload_bytes)
+            self._refresh_ledger()
+            job = engine.node.jobs.get(number)
+            if job is not None:
+                self._report_interval = self.buffer.report_interval = max(1, job.window.size >> 2)
+
+        with suppress(ClientClosed):  # the window no longer matters
+            self._world.submit(report)
+
+    # -- reading and encoding the payloads ----------------------------------------------------------------------------
+
+    def demand(self, count: int, until_bytes: int) -> None:
+        if self.has_ended:
+            return
+        if self.reduces and self.engine is not None and self.number is not None:
+            self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
+        elif self._offered_bytes > self.spec.window_bytes and not self._consumer:
+            # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
+            # limit the memory that they use.
+            self._deferred_demand.append((count, until_bytes))
+            if self._consumer:  # read again after the append: see the class docstring
+                self._resume_demand()
+            return
+        if self._feed is None:
+            assert self._world is not None
+            self._read_declarations()
+            if self._make_feed is not None:
+                self._feed = self._make_feed(self._offer, self._source_ended)
+            elif self._is_source_in_memory and self.engine is not None:
+                call_soon = self.engine.host.call_soon
+                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, call_soon)
+            else:
+                self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
+        self._feed.demand(count, until_bytes)
+
+    def _resume_demand(self) -> None:
+        deferred, self._deferred_demand = self._deferred_demand, []
+        if deferred:
+            self.demand(sum(count for count, _ in deferred), deferred[-1][1])
+
+    def _read_declarations(self) -> None:
+        if self.engine is not None and self.number is not None:
+            self.reduces = self.engine.reduces(self.number)
+            self._form = self.engine.directory.declared(self.route[0]).argument
+            if self.decoder is None and results_have_marks(self.engine.directory, self.route):
+                self.decoder = ResultDecoder(bytes)
+            if self.decoder is not None:
+                self.decoder.read_declarations(self.engine.directory, self.route)
+
+    def _offer(self, payloads: list[bytes], withheld: int) -> None:
+        if self.engine is not None and self.number is not None:
+            sequences = range(self._offered, self._offered + len(payloads))
+            self._offered = sequences.stop
+            if not self._consumer and self.payloads.by_sequence is not None:
+                self._offered_bytes += sum(map(len, payloads))
+            metadata = None if self._message_metadata is None else self._message_metadata(sequences)
+            self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
+
+    def _source_ended(self, error: BaseException | None) -> None:
+        if self._source_has_ended:
+            return
+        self._source_has_ended = True
+        if self.engine is not None and self.number is not None:
+            if error is not None and not self.has_ended:
+                self.error = error
+            self.engine.source_ended(self.number)
+
+    def fail_source(self, error: PalmError) -> None:
+        """Stop reading the job's payload iterable, and report `error` as the reason."""
+        self._source_error = error  # set before `_world` is read; `open` does the reverse
+        if self._world is not None:
+            self._world.submit(lambda: self._source_ended(error))
+
+    def stop_source(self) -> None:
+        if self._feed is not None:
+            self._feed.stop()
+
+    def _choose_consumer(self, consumer: str) -> str:
+        """Set the consumer of the job's results if no consumer has been set yet. Returns the consumer that is now in
+        effect.
+        """
+        consumer = self._consumer.setdefault("is", consumer)
+        if not self._wants_outcomes:
+            self.payloads.discard_all()
+        if self._deferred_demand and self._world is not None:
+            with suppress(ClientClosed):
+                self._world.submit(self._resume_demand)
+        return consumer
+
+    @property
+    def _is_source_in_memory(self) -> bool:
+        """Whether the job's payloads can be read without blocking and need no encoding. This is true of a list or tuple
+        that holds either bytes objects or at most one payload.
+
+        Only the first element's type is checked.
+        """
+        source: Any = self.source
+        return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
+
+    def _encoded_payloads(self) -> Iterator[bytes]:
+        """Iterate over the source, encoding each payload and checking its size."""
+        limit, kept_payloads = self.max_payload_bytes, self.payloads
+        assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
+        for index, payload in enumerate(self.source):
+            if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
+                payload = self.encode(index, payload)
+            elif (by_sequence := kept_payloads.by_sequence) is not None:
+                by_sequence[index] = payload
+            yield payload
+
+    def encode(self, index: int, payload: object) -> bytes:
+        """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
+        if (by_sequence := self.payloads.by_sequence) is not None:
+            by_sequence[index] = payload
+        try:
+            return encoded_payload(payload, self.max_payload_bytes, "", self._form)
+        except (TypeError, PayloadTooLarge) as error:  # naming every message in advance takes longer than encoding it
+            error.args = (f"message {index} of the job to {self.route[0]}{error.args[0]}", *error.args[1:])
+            raise
+
+    # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
+
+    def ready(self) -> None:
+        self.is_ready = True
+        self._wake()
+
+    def deliver(self, outcomes: Deliver) -> None:
+        sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
+        dead_letters = dead_letters_of(sequences, payloads, statuses, self._route_text)
+        if dead_letters and not self.is_part_of_named_job:
+            self._dead_letters.extend(dead_letters)
+            if self._dead_letter_store is not None and self.engine is not None and self.number is not None:
+                self._dead_letter_store.save(
+                    self.engine.node.peer, self.number, dead_letters, lambda _: self.spec.metadata
+                )
+        if self._failure_log is not None:
+            self._discard_chunk((sequences, payloads, statuses))
+            return
+        keys = outcomes.keys
+        if keys and statuses is not None:
+            payloads = [
+                with_reduction_key(payload, keys.get(sequence))
+                for sequence, payload in zip(sequences, payloads, strict=True)
+            ]
+        if outcomes.emitted:
+            sequences = ReducedIndexes(sequences)
+        elif self.reduces:
+            self.payloads.set_aside(sequences)
+        chunk: Chunk = (sequences, payloads, statuses)
+        if self._streamed_results is not None:
+            chunk, error = self._streamed_results.filter_final(chunk, self.route)
+            self.error = error if self.error is None else self.error
+        self._put(chunk, outcomes.in_order)
+
+    def _deliver_early(self, results: Early) -> None:
+        chunk = None if self._streamed_results is None else self._streamed_results.filter_partial(results)
+        if chunk is not None and self._failure_log is None:
+            self._put(chunk)
+
+    def _put(self, chunk: Chunk, in_order: bool = True) -> None:
+        if self.buffer.put(chunk, in_order) and self.engine is not None:
+            # Wake the caller later. If it woke while the I/O thread is still busy, the two would compete for the GIL.
+            self.engine.host.call_soon(self._wake)
+
+    def ended(self, error: PalmError | None) -> None:
+        if self.error is None:
+            self.error = error
+        if self._feed is not None:
+            self._feed.stop()
+            self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
+        self._refresh_ledger()
+        self.has_ended = True
+        if self._failure_log is not None:
+            self._close()
+        elif self.engine is None and self.is_abandoned:
+            self._log_start_error()
+        self._notify()
+
+    def _notify(self) -> None:
+        self._wake()
+        for watcher in self._watchers:
+            watcher()
+
+    def _refresh_ledger(self) -> None:
+        if self.engine is not None and self.number is not None:
+            self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
+            self._emitted = max(self._emitted, self.engine.emitted(self.number))
+
+    # -- methods for `Job` and the client -----------------------------------------------------------------------------
+
+    @property
+    def ledger(self) -> Ledger:
+        """The job's current message counts. See `Job.ledger`."""
+        self._refresh_ledger()
+        ledger = self._last_ledger
+        failed = min(self.undecodable, ledger.delivered)  # the others still count as in flight
+        return ledger._replace(delivered=ledger.delivered - failed, failed=ledger.failed + failed)
+
+    @property
+    def emitted(self) -> int:
+        """The number of results that the route's reductions have produced. See `Job.emitted`."""
+        self._refresh_ledger()
+        return self._emitted
+
+    @property
+    def dead_letters(self) -> list[DeadLetter]:
+        """The job's most recent dead letters. See `Job.dead_letters`."""
+        return list(self._dead_letters)
+
+    def cancel(self) -> None:
+        """Cancel the job and notify its servers. See `Job.cancel`."""
+        self._is_cancelled = True  # set before `number` is read; `open` does the reverse
+        if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
+            engine, number = self.engine, self.number
+            self._world.submit(lambda: engine.cancel(number))
+
+    def describe(self) -> str:
+        """Describe what the job is waiting for, for error messages."""
+        if self.engine is None or self.number is None:
+            return "the job was not submitted"
+        return self.engine.describe(self.number)
+
+    # -- ownership of the results -------------------------------------------------------------------------------------
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether the caller has started consuming the results."""
+        return self._consumer.get("is") == CALLER
+
+    def stop(self) -> None:
+        """Cancel the job and discard its remaining results. Thread-safe."""
+        self._consumer.setdefault("is", CALLER)
+        self.abandon_results()
+        self.cancel()
+
+    def fail_reading(self, error: PalmError) -> None:
+        """Cancel the job, because its buffer is inconsistent. The caller's next read raises `error`."""
+        self.error, self.buffer = error, self._new_buffer()
+        self.stop()
+
+    def abandon_results(self) -> None:
+        """Discard the remaining results. Thread-safe and idempotent.
+
+        If the caller had started consuming the results, the job is cancelled. Otherwise the job runs to completion.
+        """
+        self._choose_consumer(NO_CONSUMER)
+        if self.is_abandoned or self.is_closed:
+            return
+        self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
+        self._is_reading = False
+        if self.has_reader:
+            self.report_consumed()
+            self.buffer.ready.clear()
+        if self.engine is None and self.has_ended:
+            self._log_start_error()
+        if self._world is not None:
+            with suppress(ClientClosed):  # the job has already stopped
+                self._world.submit(self._start_discarding)
+
+    def _log_start_error(self) -> None:
+        """Log the error of a job that never started, since no caller will see it."""
+        if not (self.has_reader or self._watchers) and (error := self.take_error()) is not None:
+            log_job_error(logging.getLogger("palm.client"), self.route, error)
+
+    def disown_after_fork(self) -> None:
+        """Mark the job as closed in a forked child process, because the job belongs to the parent process."""
+        self.buffer = self._new_buffer()
+        self.is_closed = self.has_ended = True
+        self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
+
+    def watch(self, watcher: Callable[[], None]) -> None:
+        """Call `watcher` on the I/O thread when the job is opened, when it ends and when it is closed."""
+        self._watchers.append(watcher)
+
+    def _start_discarding(self) -> None:
+        """Start discarding the job's results. This method runs on the I/O thread, and only its first call has an
+        effect.
+        """
+        if self._failure_log is not None or self.is_closed or self.engine is None or self.number is None:
+            return
+        # A caller that stops iterating cancels the job on purpose, so its failures are not logged.
+        should_log = not self.has_reader and self.errors != "skip"
+        self._failure_log = FailureLog(self.route, logging.getLogger("palm.client") if should_log else None)
+        buffer, self.buffer = self.buffer, self._new_buffer()
+        if self.has_reader:
+            if not self.has_ended:
+                self.engine.cancel(self.number)
+        else:
+            for chunk in buffer.all_chunks():
+                self._discard_chunk(chunk)
+        if self.has_ended:
+            self._close()
+            self._notify()
+
+    def _discard_chunk(self, chunk: Chunk) -> None:
+        """Count the outcomes as consumed and log the failures among them."""
+        assert self.engine is not None and self.number is not None and self._failure_log is not None, (
+            "only an open job has results"
+        )
+        sequences, payloads, statuses = chunk
+        count, successes, size = totals_of(chunk)
+        self.engine.taken(self.number, count, successes, size)
+        if statuses is not None and successes < count:
+            self._failure_log.log_failures(sequences, payloads, statuses, self.engine.host.now())
+
+    def _close(self) -> None:
+        """Finish a job that has ended and whose results are being discarded. The remaining results count as
+        delivered.
+        """
+        if self.is_closed:
+            return
+        self._refresh_ledger()
+        self._last_ledger = self._last_ledger.all_taken()
+        if self.engine is not None and self.number is not None:
+            self.engine.close(self.number)
+        self.is_closed = True
+        self._on_closed(self)
+        if self._failure_log is not None:
+            self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
+
+    def _claim_results(self) -> bool:
+        """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned the
+        results.
+        """
+        if self._choose_consumer(CALLER) != CALLER:
+            raise PalmError(
+                f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
+                "iterate before closing the client, and do not call job.wait() first"
+            )
+        self._is_reading = not self.is_abandoned
+        return self._is_reading

@@ -1,0 +1,79 @@
+"""Keeps the imports and pickles of earlier releases working after their modules have moved.
+
+A pickle names the module that defined each class, so even a program that uses only public names depends on these.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader  # slow to import
+
+RENAMED = {
+    "palm.client_core": "palm.messaging",
+    "palm.observe.ledger": "palm.core.ledger",
+    "palm.observe.log_ring": "palm.runtime.logs.ring",
+    "palm.observe.logged_exception": "palm.runtime.logs.logged_exception",
+    "palm.observe.machine": "palm.net.system.machine",
+    "palm.observe.quantiles": "palm.runtime.user_code.quantiles",
+    "palm.observe.record": "palm.wire.recording",
+    "palm.observe.rows": "palm.wire.recording_rows",
+    "palm.real": "palm.testbed",
+}
+"""The current name of each module or package that has moved as a whole."""
+
+MOVED = {
+    "palm.client.durable.connector": ["palm.named_jobs.connector", "palm.named_jobs.unreadable"],
+    "palm.client.durable.jobs": ["palm.named_jobs.jobs"],
+    "palm.client.durable.streams.reading": ["palm.named_jobs.streams.reading"],
+    "palm.client.durable.unreadable": ["palm.named_jobs.unreadable"],
+    "palm.client.jobs.message_outcomes": ["palm.messaging.jobs.message_outcomes"],
+    "palm.client.message_outcomes": ["palm.messaging.jobs.message_outcomes"],
+    "palm.client.tasks.records": ["palm.tasks.records"],
+    "palm.client.tasks.schedules": ["palm.tasks.schedules"],
+    "palm.wire.declared": ["palm.payloads.declared"],  # has the type of a field of `JobInfo`
+}
+"""The modules that now define the classes of each former module."""
+
+
+class MovedModules:
+    """An import hook that provides the former modules, and empty packages above them."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if current := _find_renamed(fullname):
+            is_package = current.submodule_search_locations is not None
+        elif any(former.startswith(f"{fullname}.") for former in (*RENAMED, *MOVED)):
+            is_package = True
+        elif fullname in MOVED:
+            is_package = False
+        else:
+            return None
+        return ModuleSpec(fullname, cast("Loader", self), is_package=is_package)
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create an ordinary module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        renamed = _find_renamed(module.__name__)
+        # A package stays empty. With the real package's path, Python would load a second copy of each submodule.
+        if renamed and renamed.submodule_search_locations is None:
+            sys.modules[module.__name__] = import_module(renamed.name)
+        for current in map(import_module, MOVED.get(module.__name__, ())):
+            vars(module).update({name: value for name, value in vars(current).items() if isinstance(value, type)})
+
+
+def _find_renamed(name: str) -> ModuleSpec | None:
+    for former, current in RENAMED.items():
+        if name == former or name.startswith(f"{former}."):
+            from importlib.util import find_spec  # slow to import
+
+            return find_spec(current + name.removeprefix(former))
+    return None

@@ -1,1 +1,0 @@
-"""Message counts, log buffers, latency quantiles and recordings of real runs."""

@@ -1,0 +1,1 @@
+"""Keeps the log records of a server instance, and passes them between processes."""

@@ -1,0 +1,193 @@
+"""Runs a scenario on real processes and evaluates it, using the same script, jobs and checks as the simulator."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Callable, Sequence
+
+from palm.core.ledger import Ledger
+from palm.errors import ScenarioError
+from palm.net.system.parent_death import has_parent_death_signal
+from palm.scenario.checks.checkers import CheckResult, Verdict
+from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, worst_verdict
+from palm.scenario.expectations import Expect
+from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
+from palm.scenario.run.steps import Script
+from palm.scenario.run.store_load import StoreLoad
+from palm.scenario.scenario import Scenario
+from palm.sim.history import History, results_of
+from palm.sim.kernel import NANOSECONDS
+from palm.testbed.capabilities import ignored_settings, unsupported_parts
+from palm.testbed.etcd import RealEtcd, local_etcd
+from palm.testbed.instances import InstanceSlot
+from palm.testbed.scale import expand_chaos, scaled
+from palm.testbed.testbed import COMMAND, RealTestbed
+
+POLL_INTERVAL_S = 0.05
+CHECK_INTERVAL_S = 0.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RealResult:
+    """The result of running a scenario once on real processes.
+
+    `unsupported` lists the script steps that real processes cannot perform; if there are any, the scenario was not run.
+    `skipped` lists other ways in which the run differed from the scenario file. `refused` lists the server instances
+    that did not start, with the reasons.
+    """
+
+    scenario: str
+    seed: int
+    verdict: Verdict
+    checks: tuple[CheckResult, ...]
+    unsupported: tuple[str, ...] = ()
+    skipped: tuple[str, ...] = ()
+    refused: tuple[str, ...] = ()
+    ledger: Ledger
+    history: History
+    wall_s: float
+
+
+def run_real(
+    scenario: Scenario,
+    file: str,
+    seed: int,
+    *,
+    scale: float = 1.0,
+    command: Sequence[str] = COMMAND,
+    make_etcd: Callable[[Path, int], RealEtcd] = local_etcd,
+    record: str = "",
+) -> RealResult:
+    """Run `scenario`, which was loaded from `file`, on real processes.
+
+    `command` starts the fork server (see `palm.testbed.process`). `make_etcd` creates the etcd cluster, given a data
+    directory and the number of members. `record` is the path of a file in which to record timings for `palm calibrate`.
+
+    Raises ScenarioError if the scenario is invalid, and HarnessError if the test infrastructure fails.
+    """
+    if not has_parent_death_signal():
+        raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
+    scaled_scenario = scaled(expand_chaos(scenario, seed), scale)
+    if unsupported := unsupported_parts(scaled_scenario):
+        return _unsupported_result(scaled_scenario, seed, unsupported)
+    with tempfile.TemporaryDirectory(prefix="palm-real-") as folder:
+        return asyncio.run(_run(scaled_scenario, file, seed, scale, Path(folder), command, make_etcd, record))
+
+
+def _unsupported_result(scenario: Scenario, seed: int, unsupported: list[str]) -> RealResult:
+    return RealResult(
+        scenario=scenario.name,
+        seed=seed,
+        verdict=Verdict.INCONCLUSIVE,
+        checks=(),
+        unsupported=tuple(unsupported),
+        ledger=Ledger(),
+        history=History(entries=(), end_ns=0, seed=seed),
+        wall_s=0.0,
+    )
+
+
+async def _run(
+    scenario: Scenario,
+    file: str,
+    seed: int,
+    scale: float,
+    folder: Path,
+    command: Sequence[str],
+    make_etcd: Callable[[Path, int], RealEtcd],
+    record: str,
+) -> RealResult:
+    begin = time.perf_counter()
+    testbed = RealTestbed(scenario, file, seed, scale, folder, command, make_etcd, record)
+    try:
+        await testbed.open()
+        script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, seed)
+        await testbed.start_run()
+        script.begin()
+        await _run_phases(scenario, testbed, script)
+        left_open = await testbed.left_open()
+        testbed.raise_if_failed()
+        history = _history(scenario, testbed, script, left_open)
+    finally:
+        await testbed.close()
+    checks = tuple(evaluate_checks(scenario, history))
+    return RealResult(
+        scenario=scenario.name,
+        seed=seed,
+        verdict=worst_verdict(checks),
+        checks=checks,
+        skipped=(*ignored_settings(scenario), *_unaffected_calls(testbed)),
+        refused=tuple(testbed.refused),
+        ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
+        history=history,
+        wall_s=time.perf_counter() - begin,
+    )
+
+
+async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:
+    clock, real_clock = scenario.clock, testbed.clock
+    jobs = {part for job in scenario.load for part in job.client_job_names}
+    jobs |= {store.client for store in StoreLoad.for_workloads(scenario.stores, real_clock)}
+
+    def is_finished() -> bool:
+        testbed.raise_if_failed()
+        return script.is_done and jobs <= testbed.collector.ended
+
+    while not is_finished() and real_clock.now < clock.faults_until_ns:
+        await asyncio.sleep(POLL_INTERVAL_S)
+    script.heal()
+    while not is_finished() and real_clock.now < clock.limit_ns:
+        await asyncio.sleep(POLL_INTERVAL_S)
+    await asyncio.sleep(max(0, min(GRACE_PERIOD_NS, clock.limit_ns - real_clock.now)) / NANOSECONDS)
+    # Allow time for the scenario's `eventually` checks to pass, but stop waiting as soon as they do.
+    active = script.intervals()
+    until = min(
+        clock.limit_ns,
+        max(last_check_deadline(scenario, active), min(recovery_deadline(active), real_clock.now + SETTLE_NS)),
+    )
+    while real_clock.now < until and not await _has_settled(scenario, testbed, script):
+        await asyncio.sleep(CHECK_INTERVAL_S)
+
+
+async def _has_settled(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> bool:
+    """Return whether the scenario's `eventually` checks pass and no process still holds state for a finished job."""
+    testbed.raise_if_failed()
+    if await testbed.left_open():
+        return False
+    eventual = replace(scenario, script=(), expect=Expect(eventually=scenario.expect.eventually))
+    checks = evaluate_checks(eventual, _history(scenario, testbed, script, []))
+    return all(check.verdict is Verdict.HOLDS for check in checks)
+
+
+def _history(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot], left_open: list[str]) -> History:
+    jobs = {part for job in scenario.load for part in job.client_job_names}
+    return History(
+        # Each process reports over its own channel, so sort the entries by time.
+        entries=tuple(
+            entry if entry.job in jobs else entry._replace(job="")
+            for entry in sorted(
+                map(testbed.monitor.with_earliest_time, testbed.recorder.entries), key=lambda entry: entry.at
+            )
+        ),
+        end_ns=testbed.clock.now,
+        seed=testbed.clock.seed,
+        active=script.intervals(),
+        touched=script.affected_counts(),
+        counts=testbed.collector.ledgers,
+        sizes=testbed.sizes,
+        results={job: results_of(outcomes) for job, outcomes in testbed.collector.received.items()},
+        received=testbed.collector.received,
+        operations=testbed.collector.operations,
+        left_open=left_open,
+    )
+
+
+def _unaffected_calls(testbed: RealTestbed) -> list[str]:
+    return [
+        f"links and faults for calls made by functions of {name}: they apply only to the server's own traffic"
+        for name in sorted(testbed.collector.calling_servers)
+    ]
