@@ -30,7 +30,7 @@ from hypothesis import Phase, settings
 
 from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
-from tests.support import tools
+from tests.support import rare_states, tools
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
@@ -48,6 +48,7 @@ settings.load_profile("palm")
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(tools)
+    config.pluginmanager.register(rare_states)
 
 
 def pytest_sessionstart() -> None:
