@@ -129,14 +129,14 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     for server in sorted(set(left.values())):
         tx.notify(server, f"{CHECK} {min(left)}")
     rows = tx.for_tasks(
-        "SELECT edge.parent, parent_id, task.number, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
+        "SELECT task.number, edge.parent, parent_id, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
         f"FROM {_EDGES} AS edge JOIN palm_tasks AS task ON task.number = edge.task "
         "LEFT JOIN palm_tasks AS parent ON parent.number = edge.parent WHERE task.finished_at IS NULL AND "
         "COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.task {numbers}",
         left,
     )
-    oldest_parents = {row[2]: row for row in sorted(rows, reverse=True)}
-    for parent, parent_id, number, id, state in sorted(oldest_parents.values(), key=lambda row: row[2]):
+    oldest_parents = {number: rest for number, *rest in sorted(rows, reverse=True)}
+    for number, (parent, parent_id, id, state) in sorted(oldest_parents.items()):
         cause = {"failed": "failed", "cancelled": "was cancelled"}.get(state, "does not exist")
         error = DependencyFailed(f"task {id!r} did not run, because task {parent_id!r} {cause}")
         error.task_id = parent_id

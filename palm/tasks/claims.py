@@ -139,10 +139,13 @@ class Claims:
             is_whole,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
-        rows = [row[:-1] for row in rows if row[-1]]  # SQLite 3.34 also returns the withheld tasks
-        if len(rows) < len(is_whole):
+        claims = [
+            Claim._make((number, self.serial, lane, *columns, is_whole[number]))
+            for number, *columns, holder in sorted(rows)
+            if holder  # SQLite 3.34 also returns the withheld tasks
+        ]
+        if len(claims) < len(is_whole):
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
-        claims = [Claim._make((row[0], self.serial, lane, *row[1:], is_whole[row[0]])) for row in sorted(rows)]
         return claims, len(ready) >= count or len(is_whole) < len(ready)
 
     def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> bool:
@@ -165,7 +168,7 @@ class Claims:
         self._store_results(tx, [outcome for outcome in finished if outcome.is_final])
         self._store_stages(tx, [outcome for outcome in finished if not outcome.is_final], owner_of)
         self._store_errors(tx, [outcome for outcome in by_type[Failed] if isinstance(outcome, Failed)])
-        self.undo(tx, [outcome.claim[:2] for outcome in by_type[Unstarted]])
+        self.undo(tx, [outcome.claim.claim_id for outcome in by_type[Unstarted]])
         numbers = {outcome.claim.number for outcome in outcomes}
         rows = tx.for_tasks(
             f"SELECT is_watched, CASE WHEN holder = ? THEN claim END, {WAITING} FROM palm_tasks "
@@ -173,14 +176,18 @@ class Claims:
             numbers,
             self._dispatcher,
         )
-        tx.notify_waiting([row[2:] for row in rows])
+        tx.notify_waiting([waiting for _, _, *waiting in rows])
         tx.notify_finished(numbers)
-        to_settle = [row[2] for row in rows if row[0] and row[4] not in ("ready", "scheduled")]
-        held = {(row[2], row[1]) for row in rows if row[1] is not None}
+        to_settle, held = [], set()
+        for is_watched, held_claim, number, _, state, *_ in rows:
+            if is_watched and state not in ("ready", "scheduled"):
+                to_settle.append(number)
+            if held_claim is not None:
+                held.add((number, held_claim))
         by_cause = defaultdict[str, list[ClaimId]](list)
         for outcome in outcomes if held else ():
-            if outcome.claim[:2] in held and not (isinstance(outcome, Failed) and outcome.is_running):
-                by_cause[outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED].append(outcome.claim[:2])
+            if outcome.claim.claim_id in held and not (isinstance(outcome, Failed) and outcome.is_running):
+                by_cause[outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED].append(outcome.claim.claim_id)
                 if isinstance(outcome, Finished) and outcome.is_once:
                     self._store_late_results(tx, outcome)
         return to_settle + [number for cause, claims in by_cause.items() for number in self.abandon(tx, claims, cause)]
@@ -221,7 +228,7 @@ class Claims:
         for outcome in outcomes:
             lane = Lane(outcome.claim.lane.key, outcome.next_stage, int(len(outcome.results) > 1))
             placement = _placement(lane, owner_of(lane))
-            rows.append((tx.now, *_next_stage(outcome), *placement, self._dispatcher, *outcome.claim[:2]))
+            rows.append((tx.now, *_next_stage(outcome), *placement, self._dispatcher, *outcome.claim.claim_id))
         # The claims of all stages count as one attempt.
         _update(
             tx,
@@ -238,7 +245,7 @@ class Claims:
             entry = encode_try(
                 tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(claim.number)
             )
-            last = entry, self._dispatcher, *claim[:2]
+            last = entry, self._dispatcher, *claim.claim_id
             if retry is None:
                 row = *tx.failure_values(error), NOWHERE if is_past_once else None, *last
                 (overdue if is_running else failed).append(row)
@@ -262,7 +269,7 @@ class Claims:
         if outcome.is_final:
             changes = "result_count = ?, result_form = ?, result = ?"
             values = len(outcome.results), outcome.form, _packed(outcome.results)
-        row = *values, self._dispatcher, *outcome.claim[:2]
+        row = *values, self._dispatcher, *outcome.claim.claim_id
         _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {_IS_HELD}", [row])
         blocking.finish_with_late_results(tx, [outcome.claim.number])
 
@@ -306,7 +313,7 @@ class Claims:
             f"{sql} server = ? AND state = 'running' AND dispatcher = holder {lock}", [*values, self._server]
         )
         ended = tx.execute(f"{sql} holder IS NOT NULL AND state <> 'running'", values)
-        return {(row[0], row[1]): True for row in running} | {(row[0], row[1]): False for row in ended}
+        return dict.fromkeys(running, True) | dict.fromkeys(ended, False)
 
     # -- crashes ------------------------------------------------------------------------------------------------------
 

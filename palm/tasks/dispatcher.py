@@ -251,7 +251,7 @@ class Dispatcher:
             if (
                 self._revoked
                 and type(outcome) is Finished
-                and outcome.claim[:2] in self._revoked
+                and outcome.claim.claim_id in self._revoked
                 and not outcome.is_once
             ):
                 outcome = Released(outcome.claim)
@@ -315,7 +315,7 @@ class Dispatcher:
         self._outcomes = []
         if self._django:
             self._django.on_stored(outcomes)
-        ended = {outcome.claim[:2] for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
+        ended = {outcome.claim.claim_id for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
         self._held -= ended
         self._revoked -= ended
         if outcomes:
@@ -354,7 +354,7 @@ class Dispatcher:
 
     def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
         """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
-        self._held.update(claim[:2] for claim in claimed)
+        self._held.update(claim.claim_id for claim in claimed)
         runnable = []
         for claim in claimed:
             if claim.crashes and self._may_have_run_once(claim, plans.get(claim.lane), is_local):
@@ -481,7 +481,7 @@ class Dispatcher:
         ]
         with self._transaction() as tx:
             to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []
-            self._claims.interrupt(tx, [claim[:2] for claim, _ in running], self._stop_cause)
+            self._claims.interrupt(tx, [claim.claim_id for claim, _ in running], self._stop_cause)
             self._claims.undo(tx, [claim for claim, is_running in self._claims.held(tx).items() if is_running])
             self._roster.leave(tx, holds_claims=bool(self._claims.held(tx)))
         blocking.settle(self._transaction, to_settle)

@@ -147,7 +147,7 @@ class LocalRunner:
         """Skip these claims, or tell their functions that they are cancelled."""
         by_lane: dict[Lane, set[int]] = {}
         for sequence, claim in self._claims.items():
-            if claim[:2] in claims:
+            if claim.claim_id in claims:
                 by_lane.setdefault(claim.lane, set()).add(sequence)
         for lane, sequences in by_lane.items():
             self._scheduler.abandon(Abandon(self._lanes[lane].job, frozenset(sequences)))

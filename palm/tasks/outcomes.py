@@ -38,6 +38,10 @@ class Claim(NamedTuple):
     was_claimed_whole: bool
 
     @property
+    def claim_id(self) -> ClaimId:
+        return self.number, self.serial
+
+    @property
     def origin(self) -> str:
         """Identifies the task in the store's increments. A row number alone would repeat in another journal."""
         return f"{self.number} {self.enqueued_at}"

@@ -139,8 +139,8 @@ class RouteJob:
         """Cancel these claims. A cancelled message has no reply, and only a reply shows that a key is free. A task with
         a key and one stage to go is therefore left to finish.
         """
-        self.undo_unsent([sequence for sequence, sent in self._sent.items() if sent.claim[:2] in claims])
-        revoked = [sent for sent in dict.fromkeys(self._sent.values()) if sent.claim[:2] in claims]
+        self.undo_unsent([sequence for sequence, sent in self._sent.items() if sent.claim.claim_id in claims])
+        revoked = [sent for sent in dict.fromkeys(self._sent.values()) if sent.claim.claim_id in claims]
         self._cancel([sent for sent in revoked if sent.claim.key is None or len(self.route) > 1], Released)
 
     def _cancel(self, claims: Sequence[_Sent], outcome: Callable[[Claim], Outcome]) -> None:

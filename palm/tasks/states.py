@@ -40,6 +40,14 @@ IS_PAST_KEEP = f"({IS_FINISHED} AND due_at <= ? AND {IS_NOT_NEEDED})"
 """The SQL condition for a task that counts as deleted. Its parameter is the current time."""
 
 
+def is_deleted(id: str) -> bool:
+    """Whether this is the id of a deleted task whose row is kept until other tasks have seen its outcome.
+
+    The trigger `palm_guard_delete` gives such a row an id that starts with a tab, which no client can use.
+    """
+    return id.startswith("\t")
+
+
 def state_named(stored: str) -> StoredState:
     """Look up a stored state. A task in a state of a later release counts as waiting, and is never claimed."""
     return STATES.get(stored, STATES["scheduled"])

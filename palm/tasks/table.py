@@ -35,7 +35,7 @@ from palm.tasks.records import (
     route_pattern,
 )
 from palm.tasks.requests import FOREVER_S, NewTask, Request
-from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, state_named
+from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, is_deleted, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 
 DISPATCHER_TIMEOUT_S = 10.0
@@ -49,13 +49,45 @@ MAX_HOLDERS = 50
 MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
 
-_INFO = (
-    "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error, history, dispatcher, "
-    "key, start_by, is_blocked, name"
-)
 _NOT_EXPIRED = f"NOT {IS_PAST_KEEP}"
 _ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
 """The SQL condition that a task's route includes the function of a `function_pattern`, or that it has this name."""
+
+
+class _InfoRow(NamedTuple):
+    """The columns from which a `TaskInfo` is made."""
+
+    id: str
+    state: str
+    queue: str
+    enqueued_at: float
+    due_at: float | None
+    keep_s: float
+    started_at: float | None
+    finished_at: float | None
+    attempts: int
+    error: str | None
+    history: str
+    dispatcher: str
+    key: str | None
+    start_by: float | None
+    is_blocked: int
+    name: str
+
+
+_INFO = ", ".join(_InfoRow._fields)
+
+
+class _CancelRow(NamedTuple):
+    """The columns of a task that is about to be cancelled."""
+
+    number: int
+    id: str
+    server: str
+    state: str
+    dispatcher: str
+    started_at: float | None
+    is_watched: int
 
 
 class StoredTask(NamedTuple):
@@ -156,11 +188,11 @@ class TaskTable:
         return ids
 
     def info(self, id: str) -> TaskInfo:
-        return _info(self._read(id, "number")[1:])
+        return _info(self._read(id, _INFO))
 
     def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
-        columns = "number, result_count, result_form, result, dispatcher"
+        columns = f"number, result_count, result_form, result, dispatcher, {_INFO}"
         number, count, form, result, dispatcher, *rest = self._read(id, columns)
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
         return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
@@ -174,17 +206,17 @@ class TaskTable:
         return parse_queue(queue).route, bytes(payload)
 
     def _read(self, id: str, columns: str) -> Row:
-        """Return `columns`, which start with the row number, and then those of `TaskInfo`. If the task's time to start
-        has passed, fail it first, because there may be no dispatcher to do that.
+        """Return a task's columns. If its time to start has passed, fail it first, because there may be no dispatcher
+        to do that.
         """
-        columns = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END, {columns}, {_INFO}"
-        row = self._look_up(id, columns)
-        if row[0] is not None and row[0] <= time.time():
-            with self._transaction() as tx:
-                expired = blocking.expire(tx, [row[1]])
-            self._settle(expired)
-            row = self._look_up(id, columns)
-        return row[1:]
+        deadline = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END"
+        number, start_by, *values = self._look_up(id, f"number, {deadline}, {columns}")
+        if start_by is None or start_by > time.time():
+            return tuple(values)
+        with self._transaction() as tx:
+            expired = blocking.expire(tx, [number])
+        self._settle(expired)
+        return self._look_up(id, columns)
 
     def payload(self, id: str) -> bytes:
         return bytes(self._look_up(id, "payload")[0])
@@ -211,20 +243,21 @@ class TaskTable:
             # The update locks the rows, so that none of them finishes or starts in the meantime.
             rows = tx.for_tasks(
                 f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
-                "RETURNING number, id, server, state, dispatcher, started_at, is_watched",
+                f"RETURNING {', '.join(_CancelRow._fields)}",
                 numbers,
             )
-            rows = [row for row in rows if row[3] in states or row[3] not in STATES]
-            errors = {number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows}
+            # A state that only a later release knows counts as waiting.
+            tasks = [task for task in map(_CancelRow._make, rows) if task.state in states or task.state not in STATES]
+            errors = {task.number: JobCancelled(f"task {task.id!r} was cancelled") for task in tasks}
             tx.fail(errors)
-            running = [row for row in rows if row[3] == "running"]
-            for number, _, _, _, dispatcher, started_at, _ in running:
-                entry = encode_try(tx.now, dispatcher, errors[number], started_at)
-                tx.raw.defer("UPDATE palm_tasks SET history = history || ? WHERE number = ?", [entry, number])
-            for server in sorted({row[2] for row in running}):
+            running = [task for task in tasks if task.state == "running"]
+            for task in running:
+                entry = encode_try(tx.now, task.dispatcher, errors[task.number], task.started_at)
+                tx.raw.defer("UPDATE palm_tasks SET history = history || ? WHERE number = ?", [entry, task.number])
+            for server in sorted({task.server for task in running}):
                 tx.notify(server, CANCELLED)
-        self._settle([number for number, *_, is_watched in rows if is_watched])
-        return len(rows)
+        self._settle([task.number for task in tasks if task.is_watched])
+        return len(tasks)
 
     def replay(self, id: str, routes: Collection[Route] | None = None) -> None:
         """Queue a failed task again, along with the tasks that failed because of it. If `routes` is given, those with
@@ -427,7 +460,7 @@ class TaskTable:
                 )
         return [
             Holder(
-                "" if id.startswith("\t") else id,
+                "" if is_deleted(id) else id,
                 server,
                 parse_queue(queue).text,
                 held_key,
@@ -622,25 +655,28 @@ def _placeholders(values: Sequence[object]) -> str:
     return ", ".join("?" * len(values))
 
 
-def _info(row: Sequence[Any]) -> TaskInfo:
-    id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row[:10]
-    history, dispatcher, task_key, start_by, is_blocked, name = row[10:]
-    queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None, started_at)] if state == "done" else []
+def _info(values: Sequence[Any]) -> TaskInfo:
+    row = _InfoRow._make(values)
+    queue, tries = parse_queue(row.queue), decode_tries(row.history)
+    if row.state == "done":  # the history has only the tries that failed
+        tries += (TaskTry(row.finished_at or 0, row.dispatcher, None, row.started_at),)
+    will_be_deleted = row.finished_at is not None and row.keep_s < FOREVER_S
+    has_users_key = row.key is not None and not row.key.startswith(SCHEDULE_KEY)
     return TaskInfo(
-        id=id,
-        state=state_named(state).public,
+        id=row.id,
+        state=state_named(row.state).public,
         route=queue.text,
         priority=queue.priority,
-        enqueued_at=enqueued_at,
-        due_at=due_at if state == "scheduled" else None,
-        started_at=started_at,
-        finished_at=finished_at,
-        expires_at=due_at if finished_at is not None and keep_s < FOREVER_S else None,
-        attempts=attempts,
-        error=None if error is None else decode_error(error),
-        tries=(*decode_tries(history), *success),
-        key=None if task_key is None or task_key.startswith(SCHEDULE_KEY) else task_key,
-        start_by=start_by,
-        is_blocked=bool(is_blocked) and finished_at is None,
-        name=name,
+        enqueued_at=row.enqueued_at,
+        due_at=row.due_at if row.state == "scheduled" else None,
+        started_at=row.started_at,
+        finished_at=row.finished_at,
+        expires_at=row.due_at if will_be_deleted else None,
+        attempts=row.attempts,
+        error=None if row.error is None else decode_error(row.error),
+        tries=tries,
+        key=row.key if has_users_key else None,
+        start_by=row.start_by,
+        is_blocked=bool(row.is_blocked) and row.finished_at is None,
+        name=row.name,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import contextmanager
 from math import inf
-from typing import Collection, Iterator, Mapping, Sequence
+from typing import Any, Collection, Iterator, Mapping, Sequence
 from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
@@ -105,11 +105,11 @@ class TaskTransaction:
         self.notify_waiting(rows)
         return first_column(rows)
 
-    def notify_waiting(self, rows: Sequence[Row]) -> None:
+    def notify_waiting(self, rows: Sequence[Sequence[Any]]) -> None:
         """Tell the dispatchers about those of the tasks that are ready or delayed. `rows` has the columns `WAITING`."""
         first: dict[tuple[str, Lane], int] = {}
         due: dict[str, float] = {}
-        for number, server, state, due_at, *lane in sorted(rows):
+        for number, server, state, due_at, *lane in sorted(map(tuple, rows)):
             if state == "ready":
                 first.setdefault((server, Lane(*lane)), number)
             elif state == "scheduled" and due_at is not None:

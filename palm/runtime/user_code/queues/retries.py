@@ -51,7 +51,7 @@ class Retries:
 def _stored_retry(tries: int, delay: int, effect: Invoke, index: int) -> StoredRetry | None:
     """Return the retry for the journal, or None unless the message is a task that can be resumed at this stage."""
     header = effect.batch.header
-    if header.start_by is not None:  # the journal has the input of every stage that a dispatcher runs itself
+    if header.is_claimed_task:  # the journal has the input of every stage that a dispatcher runs itself
         return StoredRetry(tries, delay, header.stage, None)
     if header.stage >= decode_metadata(header.metadata).stored_stages or header.parts or header.task != TaskKind.RUN:
         return None
