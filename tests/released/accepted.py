@@ -1,0 +1,54 @@
+"""The accepted differences between the working tree and releases 0.4.0 and 0.5.0. Any other difference fails a test.
+
+Each entry names the wrong result that it corrects. If the two releases disagree, PALM keeps the behaviour that loses
+no work silently. A test that a release passed may be rewritten only if an entry lists it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Difference(NamedTuple):
+    name: str
+    wrong_result: str
+    rewritten_tests: tuple[str, ...] = ()
+    """The node ids of the released tests that may fail. An id without parameters stands for all its parameters."""
+
+
+FINISHES_WORK = Difference(
+    "started work is finished",
+    "0.5.0 stopped a function between two effects when its caller left, and so made half of a transfer. A program of "
+    "0.5.0 may now finish work that it used to drop.",
+)
+POLLING_STOPS = Difference(
+    "a nested function that polls stops",
+    "0.4.0 told a nested function that its result was needed after the caller had left.",
+)
+TIMEOUT_IS_NO_DEADLINE = Difference(
+    "a timeout acts like a cancellation",
+    "Both releases refused or dropped the nested calls of a started function, including its clean-up, once its "
+    "caller's timeout had passed.",
+)
+CHILD_CLEANS_UP = Difference(
+    "a child process has five seconds to clean up",
+    "0.4.0 killed a child process within a second, in the middle of its `finally` blocks.",
+)
+IDLE_GENERATOR_ENDS = Difference(
+    "an idle asynchronous generator is cancelled after five seconds",
+    "0.4.0 never closed an asynchronous generator that was waiting for an item when its reader left.",
+)
+REDUCER_FAILS_KEY = Difference(
+    "a reduce function that raises fails its key",
+    "0.4.0 guessed which message was at fault, and delivered a total that lacked it.",
+    ("tests/runtime/test_invoker.py::test_reducer_runs_like_other_functions",),
+)
+
+ACCEPTED = (
+    FINISHES_WORK,
+    POLLING_STOPS,
+    TIMEOUT_IS_NO_DEADLINE,
+    CHILD_CLEANS_UP,
+    IDLE_GENERATOR_ENDS,
+    REDUCER_FAILS_KEY,
+)
