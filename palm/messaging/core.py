@@ -16,7 +16,7 @@ from palm.core.event import JobSpec
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.route import RouteText, parse_route
 from palm.core.text.names import check_name
-from palm.errors import PalmError, WaitTimeout
+from palm.errors import PalmError, WaitTimeout, with_definite
 from palm.messaging.calls.caller import Caller
 from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.jobs.job import Job, runner_of
@@ -135,8 +135,8 @@ class ClientCore:
     def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]:
         """Return the engine, starting it on first use.
 
-        Raises RegistryUnavailable, AuthRefused, or WaitTimeout after `timeout` seconds. After a failure, the next use
-        of the client tries to connect again.
+        Raises RegistryUnavailable, AuthRefused, or WaitTimeout after `timeout` seconds. The error is definite, because
+        nothing has been sent. The next use of the client tries to connect again.
         """
         if self.engine is not None and not self.is_closed:
             return self.engine
@@ -157,12 +157,11 @@ class ClientCore:
             if self.is_closed:
                 raise client_closed_error()
             if remaining_s <= 0:  # without a timeout, the registry client's own deadline ends the loop
-                raise WaitTimeout(
-                    f"no answer from the registry within {timeout:g} s (is etcd running at the address in PALM_ETCD?)"
-                )
+                text = f"no answer from the registry within {timeout:g} s"
+                raise with_definite(WaitTimeout(f"{text} (is etcd running at the address in PALM_ETCD?)"), True)
         engine, error = outcomes[0]
         if engine is None:
-            raise error or client_closed_error()
+            raise with_definite(error or client_closed_error(), True)
         return engine
 
     def when_connected(self, callback: OnConnected) -> None:

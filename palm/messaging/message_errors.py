@@ -39,6 +39,7 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
         error = DeadLettered(f"message {sequence} to {route_text}: no attempts are left ({evidence_of(payload)})")
     elif status == Status.CANCELLED:
         error = JobCancelled(f"message {sequence} to {route_text}: the job was cancelled while it was in flight")
+        error.definite = isinstance(payload, NeverStarted)
     else:
         error = FateUnknown(
             f"message {sequence} to {route_text}: an instance was lost or did not answer, and the job or a function "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Callable
 
 from palm.core.client.jobs import JobState
+from palm.core.client.opening import denial_reason
 from palm.core.message import Peer
 from palm.core.peers.links import Links
 
@@ -28,6 +29,9 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
     absent = missing_servers(job, links)
     if absent:
         return f"no live instance of {', '.join(absent)}"
+    # A deploy can remove a function after the job has started. The job waits, because the next may bring it back.
+    if (denial := denial_reason(job.full_route, links)) is not None:
+        return str(denial)
     waits_for_input = 0 if job.phase is None or job.phase.merge_requests or job.phase.origins else job.phase.absorbed
     if job.in_flight == waits_for_input and not job.source_ended:
         return "its source has not produced the next message"

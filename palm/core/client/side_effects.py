@@ -14,11 +14,17 @@ from palm.core.overload import decode_overloaded
 
 
 class NeverStarted(bytes):
-    """The payload of an expired message for which no function has started, and none will."""
+    """The payload of an expired or cancelled message for which no function has started, and none will."""
 
 
 class Repeated(bytes):
     """The payload of a failed message that may also have run in an earlier attempt."""
+
+
+def needs_marks(job: JobState, statuses: Sequence[int]) -> bool:
+    """Whether `mark_outcomes` could change any of the payloads. Most batches can skip it."""
+    may_have_run_before = bool(job.maybe_started) or job.parent is not None
+    return may_have_run_before or Status.EXPIRED in statuses or Status.CANCELLED in statuses
 
 
 def mark_outcomes(
@@ -28,14 +34,19 @@ def mark_outcomes(
     return [_mark(job, *outcome) for outcome in zip(sequences, payloads, statuses, strict=True)]
 
 
+def is_unstarted(job: JobState, sequence: int) -> bool:
+    """Whether the message is waiting in the client, and no earlier attempt can have started a function."""
+    flight = job.open_messages.get(sequence)
+    return flight is not None and flight.link is None and sequence not in job.maybe_started
+
+
 def _mark(job: JobState, sequence: int, payload: Payload, status: int) -> Payload:
     if not isinstance(payload, bytes):
         return payload
     if sequence in job.maybe_started or job.parent is not None:
         return Repeated(payload) if status == Status.FAILED else payload
-    if status != Status.EXPIRED:
+    if status not in (Status.EXPIRED, Status.CANCELLED):
         return payload
     overload = decode_overloaded(payload)
     is_shed_unstarted = overload is not None and (overload.is_first_stage or len(job.route) == 1)
-    is_in_client = job.open_messages[sequence].link is None
-    return NeverStarted(payload) if is_shed_unstarted or is_in_client else payload
+    return NeverStarted(payload) if is_shed_unstarted or is_unstarted(job, sequence) else payload

@@ -13,11 +13,12 @@ from itertools import islice
 from operator import attrgetter
 from typing import Callable, Iterator, Protocol
 
+from palm.core.client.side_effects import is_unstarted
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.route import Route, RouteText
-from palm.errors import MessageFailed, PalmError, with_definite
+from palm.errors import ClientClosed, MessageFailed, PalmError, with_definite
 from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.jobs.result_buffer import endings_of, totals_of
 from palm.messaging.message_errors import dead_letters_of
@@ -224,6 +225,15 @@ class CallJob:
             self._engine.host.call_soon(self._cancel_abandoned)
         self._abandoned.append(call)
 
+    def withdraw(self, call: PendingCall) -> bool:
+        """Cancel a call that has timed out, before it can be sent. Returns whether no function has started for it."""
+        job = self._engine.node.jobs.get(self.number)
+        has_never_run = call.sequence < 0 or (job is not None and is_unstarted(job, call.sequence))
+        self.forget(call, timed_out=True)
+        if has_never_run:
+            self._cancel_abandoned()
+        return has_never_run
+
     def _cancel_abandoned(self) -> None:
         abandoned, self._abandoned = self._abandoned, []
         sequences = sorted(call.sequence for call in abandoned if call.sequence in self._waiting)
@@ -266,14 +276,14 @@ class CallJob:
             self._send_soon()
 
     def ended(self, error: PalmError | None) -> None:
-        self.error = error or PalmError("the client was closed during the call")
-        if self._waiting:
-            self.error = with_definite(copy(self.error), False)
-        waiting = [*self._unsent, *self._waiting.values()]
-        self._unsent, self._waiting = {}, {}
+        self.error = error or ClientClosed("the client was closed during the call")
+        unsent, self._unsent = self._unsent, {}
+        sent, self._waiting = self._waiting, {}
         self._engine.close(self.number)
-        for call in waiting:
+        for call in unsent:
             call.set_answer(self.error)
+        for call in sent.values():
+            call.set_answer(with_definite(copy(self.error), False))
         self._run_callbacks()
 
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import (
+    ClientClosed,
     DeadlineExpired,
     JobCancelled,
     Overloaded,
@@ -200,15 +201,12 @@ class Call:
             self._job = job
         job.call(self)
 
-    def cancel(self, timed_out: bool = False) -> None:
+    def cancel(self) -> None:
         """Stop waiting for the answer, and cancel the call's message if it has not been answered."""
 
         def forget() -> None:
-            job = self._job
-            if job is not None and self._start_traced in job.when_ready:
-                job.when_ready.remove(self._start_traced)
-            elif job is not None:
-                job.forget(self, timed_out)
+            if self._job is not None and not self._leave_start_queue(self._job):
+                self._job.forget(self)
 
         if not self.is_answered:
             self.is_answered = True  # stops `_start_traced`
@@ -216,6 +214,24 @@ class Call:
                 self._caller.world.submit(forget)
             except PalmError:
                 pass  # the client is closed, so there is nothing to cancel
+
+    def _withdraw(self) -> bool:
+        """Cancel the call after its timeout, and return whether no function has started for it.
+
+        This runs on the I/O thread in one step, so the call cannot be sent between the answer and the cancellation.
+        """
+        assert self._job is not None, "the I/O thread has taken the call"
+        if self.is_answered:
+            return isinstance(self.answer, DeadlineExpired | JobCancelled) and self.answer.definite
+        self.is_answered = True
+        return self._leave_start_queue(self._job) or self._job.withdraw(self)
+
+    def _leave_start_queue(self, job: CallJob) -> bool:
+        """Stop a traced call that is waiting for its job to become ready. Returns False for any other call."""
+        is_queued = self._start_traced in job.when_ready
+        if is_queued:
+            job.when_ready.remove(self._start_traced)
+        return is_queued
 
     def set_answer(self, answer: bytes | PalmError | None) -> None:
         if type(answer) is bytes and TAB in answer and self._decoder is None:
@@ -256,10 +272,20 @@ class Call:
             if self._engine.host.now() < self.expires:
                 raise WaitTimeout(*answer.args)
             raise (yield from self._timeout_error(limits.timeout_s))
+        if isinstance(answer, DeadlineExpired) and answer.definite and not isinstance(answer, Overloaded):
+            raise (yield from self._with_reason(answer))
         raise answer
 
+    def _with_reason(self, error: DeadlineExpired) -> Steps[PalmError]:
+        """Add the reason why a call was still waiting in the client at its deadline."""
+        assert self._job is not None, "the call has been answered"
+        describe = partial(self._engine.describe, self._job.number)
+        reason = yield from self._caller.handle.call_on_io_thread(self.wake, describe)
+        error.args = (f"{error}: {reason}",)
+        return error
+
     def _wait(self) -> Steps[None]:
-        limits, warn_after_s, timed_out = self.limits, WAIT_WARNING_S, False
+        limits, warn_after_s = self.limits, WAIT_WARNING_S
         poll_s = POLL_INTERVAL_S if self._is_cancelled is None else CANCELLATION_POLL_S
         stopwatch = Stopwatch(self._engine.host.now, self.expires - limits.deadline_ns)
         try:
@@ -272,7 +298,6 @@ class Call:
                     raise with_definite(JobCancelled(text), False)
                 limit_s = limits.timeout_s if job is not None and job.is_ready else limits.ready_timeout_s
                 if waited_s >= limit_s:
-                    timed_out = True
                     raise (yield from self._timeout_error(limit_s))
                 if waited_s >= warn_after_s:
                     warn_after_s = limits.timeout_s
@@ -282,22 +307,30 @@ class Call:
                         continue
                 yield min(poll_s, min(limit_s, warn_after_s) - waited_s)
         finally:
-            self.cancel(timed_out)
+            self.cancel()
 
     def _timeout_error(self, waited_s: float) -> Steps[PalmError]:
-        handle, wake, engine, route = self._caller.handle, self.wake, self._engine, self._route
         if self._job is None:
-            return WaitTimeout(f"call to {route[0]}: the client's I/O thread did not respond within {waited_s:g} s")
-        waited_s, number = round(waited_s, 2), self._job.number
+            text = f"call to {self._route[0]}: the client's I/O thread did not respond within {waited_s:g} s"
+            return WaitTimeout(text)
+        try:
+            error = yield from self._explain_timeout(self._job.number, round(waited_s, 2))
+            has_never_run = yield from self._caller.handle.call_on_io_thread(self.wake, self._withdraw)
+        except ClientClosed as closed:
+            return with_definite(closed, False)
+        return with_definite(error, has_never_run)
+
+    def _explain_timeout(self, number: int, waited_s: float) -> Steps[PalmError]:
+        handle, wake, engine, route = self._caller.handle, self.wake, self._engine, self._route
         missing = yield from handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
         if self.limits.waits_for_deadline and not all(map(engine.directory.is_listed, missing)):
-            text = f"call to {route[0]}: its deadline passed before the registry had listed the servers"
-            return with_definite(DeadlineExpired(text), self.sequence < 0)
+            return DeadlineExpired(
+                f"call to {route[0]}: its deadline passed before the registry had listed the servers"
+            )
         if missing:
             missing = yield from self._caller.missing_servers.find_missing(wake, engine, number, waited_s)
         if missing:
-            error = yield from self._caller.missing_servers.build_error(wake, missing, waited_s)
-            return with_definite(error, self.sequence < 0)  # an instance may have run the call before it died
+            return (yield from self._caller.missing_servers.build_error(wake, missing, waited_s))
         is_secure = engine.is_in_secure_cluster
         reason = (yield from handle.await_on_io_thread(wake, ClientEngine.revocation)) if is_secure else ""
         reason = reason or (yield from handle.call_on_io_thread(wake, lambda: engine.describe(number)))
