@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from dataclasses import replace
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
@@ -116,6 +117,12 @@ class Files(FileConnector):
         self._sinks: Sequence[Sink] = ()
         self._source: FileSource | None = None
         self._sink: FileSink | None = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Files.__init__(self, state["_url"])  # sets the attributes that an earlier release's pickle lacks
+        vars(self).update(state)
+        if "_chunk" in state:  # release 0.3.0 kept it apart from the other options
+            self._options = replace(self._options, chunk=vars(self).pop("_chunk"))
 
     @property
     def is_one_file(self) -> bool:

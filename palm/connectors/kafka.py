@@ -88,6 +88,16 @@ class Kafka(Connector):
         self._sink: KafkaSink | None = None
         self._stopping: threading.Event | None = None
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if isinstance(state["_topic"], str):  # release 0.3.0 kept the topic's settings in separate attributes
+            config = dict(state["_config"])
+            servers = config.pop("bootstrap.servers")
+            defaults = Topic(servers, "", None, {}).config.items()
+            own = normalized_config({name: value for name, value in config.items() if (name, value) not in defaults})
+            state = state | {"_topic": Topic(servers, state["_topic"], state["_partition"], own)}
+        Kafka.__init__(self, state["_topic"].servers, state["_topic"].name)  # sets the attributes that `state` lacks
+        vars(self).update(state)
+
     @staticmethod
     def record(value: Any, *, key: Any = None, headers: Headers = (), timestamp: float | None = None) -> bytes:
         """Build a result that tells a `Kafka` sink exactly which record to write.

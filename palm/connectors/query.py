@@ -73,6 +73,10 @@ class Query(Connector):
         """The position at the end of the result, if the whole result has been read at once."""
         self._page_rows = FIRST_PAGE_ROWS
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Query.__init__(self, state["_sql"])  # sets the attributes that an earlier release's pickle lacks
+        vars(self).update(state, _columns={})
+
     def __repr__(self) -> str:
         return self.describe()
 

@@ -7,11 +7,13 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 from typing import Any, Collection, Literal, Mapping, Sequence, get_args, get_origin
 
+from palm.core.pickling import accept_older_pickles
 from palm.errors import BadRequest
 
 Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOptions:
     """The arguments of `Files` that say how to parse a file. Raises BadRequest if one is invalid."""

@@ -104,6 +104,10 @@ class Table(Connector):
         self._job: JobContext | None = None
         self._has_seen_key = False
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Table.__init__(self, state["_name"])  # sets the attributes that an earlier release's pickle lacks
+        vars(self).update(state)
+
     def __repr__(self) -> str:
         return self.describe()
 

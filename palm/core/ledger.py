@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import NamedTuple, Self
 
+from palm.core.pickling import pickled_by_public_name
+
 
 class Columns(NamedTuple):
     """The tuple fields of `Ledger`. `cancelled` is not a field, so that a ledger still unpacks into six values."""
@@ -18,6 +20,7 @@ class Columns(NamedTuple):
     in_flight: int = 0
 
 
+@pickled_by_public_name
 class Ledger(Columns):
     """The message counts of a job, from `Job.ledger` or `Job.wait`. `sent` is the sum of `delivered`, `failed`,
     `expired`, `dead_lettered` and `in_flight`.

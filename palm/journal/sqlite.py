@@ -41,6 +41,10 @@ class SqliteDatabase:
         self.path = os.path.abspath(os.path.expanduser(path))
         self.url = f"sqlite:///{self.path}"
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Load the pickle of a `Table` or `Query`, in which earlier releases wrote no connector."""
+        vars(self).update({"_connector": self._open} | state)
+
     def connect(self) -> SqliteConnection:
         try:
             os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)  # payloads may be private

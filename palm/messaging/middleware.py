@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from palm.core.event import JobSpec
+from palm.core.pickling import pickled_by_public_name
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import BadRequest
 from palm.messaging.steps import Value
@@ -24,6 +25,7 @@ references to tasks, so they could otherwise be garbage-collected.
 """
 
 
+@pickled_by_public_name
 @dataclass(slots=True)
 class ClientCall:
     """A call, stream or job that a client is about to send, as its middleware sees it.

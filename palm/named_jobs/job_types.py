@@ -55,6 +55,10 @@ _JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
 _encode_row = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
 
 
+def _undescribed(stage: Stage) -> None:
+    """Describe no function. A lambda would keep `Files` and `Query` from being pickled."""
+
+
 class JobTypes:
     """The column types of one job.
 
@@ -64,7 +68,7 @@ class JobTypes:
         saved: The JSON of `source` and `marked` that is in the journal.
     """
 
-    def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = lambda stage: None):
+    def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = _undescribed):
         self.source: ColumnType = None
         self.marked: ColumnType = None
         self.saved = self.dump()

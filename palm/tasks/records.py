@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any, Callable, NamedTuple
 
 from palm import errors
+from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route, RouteText, Stage, parse_route
 from palm.core.text.names import check_name
 from palm.errors import PalmError
@@ -17,7 +18,6 @@ from palm.messaging.dead_letters.file_store import route_as_json
 from palm.messaging.message_errors import rebuild_error
 from palm.runtime.client.route_text import route_text
 from palm.tasks.names import is_dotted_name
-from palm.tasks.pickling import accept_older_pickles
 from palm.tasks.states import TaskState
 from palm.wire.failure import shorten
 

@@ -15,12 +15,12 @@ from datetime import UTC, datetime, tzinfo
 from math import inf
 from typing import Collection, Iterable, Mapping
 
+from palm.core.pickling import accept_older_pickles
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
-from palm.tasks.pickling import accept_older_pickles
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
 from palm.tasks.table import insert

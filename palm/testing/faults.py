@@ -17,10 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from palm.core.pickling import accept_older_pickles
 from palm.sim.timeline.model import STORE
 from palm.testing.simulate import Simulation
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
     """A fault that kills a server instance and restarts it later.
@@ -48,6 +50,7 @@ class Crash:
         _schedule(sim, self, self.who, begin)
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
     """A fault that pauses a server instance, as SIGSTOP does.
@@ -69,6 +72,7 @@ class Freeze:
         _schedule(sim, self, self.who, lambda: sim.freeze(self.who, self.lasts))
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
     """A fault that drops all traffic on the given network links.
@@ -96,6 +100,7 @@ class Cut:
         _schedule(sim, self, None, begin)
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryDown:
     """A fault that makes the registry (etcd) unavailable for a while, without losing its data.

@@ -43,6 +43,10 @@ REDUCER_FAILS_KEY = Difference(
     "0.4.0 guessed which message was at fault, and delivered a total that lacked it.",
     ("tests/runtime/test_invoker.py::test_reducer_runs_like_other_functions",),
 )
+UNSENT_IS_DEFINITE = Difference(
+    "the error of a call that was never sent is definite",
+    "Both releases said that such a call may have run, and the gateway answered 500 or 504 instead of 503.",
+)
 
 ACCEPTED = (
     FINISHES_WORK,
@@ -51,4 +55,5 @@ ACCEPTED = (
     CHILD_CLEANS_UP,
     IDLE_GENERATOR_ENDS,
     REDUCER_FAILS_KEY,
+    UNSENT_IS_DEFINITE,
 )

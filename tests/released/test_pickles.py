@@ -3,13 +3,74 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
+import os
 import pickle
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import palm
+from tests.released import public_values
+from tests.released.test_together import RELEASES, released  # noqa: F401  # a fixture
+
+
+def run_in(released: str, *arguments: str, stdin: bytes = b"") -> bytes:  # noqa: F811  # the fixture's value
+    environment = os.environ | {"PYTHONPATH": str(Path(released).parent)}
+    return subprocess.check_output([sys.executable, "-P", *arguments], env=environment, input=stdin)
+
+
+def differences(loaded: object, fresh: object, path: str) -> list[str]:
+    """List the attributes, at any depth, that a loaded value lacks or in which it differs from a new one."""
+    if type(loaded) is not type(fresh):
+        return [f"{path} is {loaded!r}, not {fresh!r}"]
+    if inspect.isroutine(fresh):
+        return []
+    if isinstance(fresh, dict):  # an earlier release may have added defaults of its own
+        loaded = {key: loaded[key] for key in fresh.keys() & loaded.keys()}
+    if isinstance(fresh, tuple) or not type(fresh).__module__.startswith("palm"):
+        return [] if loaded == fresh else [f"{path} is {loaded!r}, not {fresh!r}"]
+    names = [*getattr(fresh, "__dict__", ()), *getattr(fresh, "__slots__", ())]
+    pairs = {name: (getattr(loaded, name, "missing"), getattr(fresh, name)) for name in names}
+    return [problem for name, pair in pairs.items() for problem in differences(*pair, f"{path}.{name}")]
+
+
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:2]), *RELEASES[2:]]
+)
+def test_every_public_class_and_its_values_load(released: str) -> None:  # noqa: F811  # a fixture
+    """A value that the release has pickled equals one that is made now from the same arguments."""
+    samples = pickle.loads(run_in(released, public_values.__file__))
+    problems = []
+    for module, name, arguments, pickled in samples:
+        cls = getattr(import_module(module), name)
+        try:
+            loaded = pickle.loads(pickled)
+        except (ImportError, AttributeError) as error:
+            problems.append(f"{name}: {error}")
+            continue
+        if arguments is None:
+            assert loaded is cls
+        else:
+            problems += differences(loaded, cls(**arguments), name)
+            problems += differences(pickle.loads(pickle.dumps(loaded)), loaded, f"copy of {name}")
+    assert sorted(set(problems)) == []
+    assert sum(arguments is not None for _, _, arguments, _ in samples) > 40
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:])
+def test_previous_release_loads_current_values(released: str) -> None:  # noqa: F811  # a fixture
+    """During a deploy, a new server may return such a value to an old client."""
+    samples = pickle.loads(run_in(released, public_values.__file__))
+    known = {(module, name) for module, name, given, _ in samples if given is not None}
+    values = [
+        data for module, name, given, data in public_values.pickles() if given is not None and (module, name) in known
+    ]
+    load = "import pickle, sys; print(len(list(map(pickle.loads, pickle.load(sys.stdin.buffer)))))"
+    assert int(run_in(released, "-c", load, stdin=pickle.dumps(values))) == len(values) > 40
 
 
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])

@@ -1,18 +1,18 @@
 """`Outcome`, which tells how one message of a job ended, and the code that pairs results with their payloads."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any
 
+from palm.core.pickling import pickled_by_public_name
 from palm.errors import MessageFailed, PalmError
 from palm.messaging.jobs.result_buffer import Ending, ReducedIndexes, endings_of
 from palm.messaging.jobs.runner import JobRunner
 from palm.messaging.payloads import ResultDecoder
 
 
+@pickled_by_public_name
 @dataclass(slots=True)
 class Outcome:
     """The record of how one message ended.

@@ -1,4 +1,4 @@
-"""Lets a dataclass load pickles that were written before it gained its last fields."""
+"""Lets the public value classes exchange pickles with other releases."""
 
 from __future__ import annotations
 
@@ -20,4 +20,13 @@ def accept_older_pickles(cls: Class) -> Class:
             object.__setattr__(self, field.name, values[index] if index < len(values) else field.default)
 
     cls.__setstate__ = set_state
+    return cls
+
+
+def pickled_by_public_name(cls: Class) -> Class:
+    """Make pickles name the class as `palm.NAME`, which earlier releases can load although its module has moved.
+
+    The class's annotations must not be strings that need its module's names.
+    """
+    cls.__module__ = "palm"
     return cls
