@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Callable, Iterable, Iterator, Sequence
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import Error, connections, transaction
 
-from palm.journal import named_pipes
+from palm.errors import JournalError
+from palm.journal import named_pipes, replication
 from palm.journal.placeholders import with_percent_placeholders
 from palm.journal.schema import MIGRATIONS, is_current, migrate
 from palm.journal.subscriptions import channel_id
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Row, Transaction
+from palm.ports.journal import Dialect, Row, Transaction, confirming
 
 VENDORS = ("postgresql", "sqlite")
 
@@ -84,11 +85,48 @@ class DjangoJournal:
     def now(self) -> float:
         return time.time()
 
+    @property
+    def failures(self) -> tuple[type[Exception], ...]:
+        return () if self._is_in_transaction else (Error, JournalError)
+
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
-        # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
-        with nullcontext() if read_only else transaction.atomic(self._alias, savepoint=False):
+        with confirming(self._confirm, read_only), nullcontext() if read_only else self._atomic():
             yield self
+
+    @property
+    def _is_in_transaction(self) -> bool:
+        return bool(self._connection.in_atomic_block or not self._connection.get_autocommit())
+
+    @contextmanager
+    def _atomic(self) -> Iterator[None]:
+        """Join the caller's transaction, or else begin one with PALM's isolation level and durability."""
+        is_own = self.dialect == "postgresql" and not self._is_in_transaction
+        cancelled_wait, raw = replication.CancelledWait(self.url), self._connection.connection
+        with ExitStack() as stack:
+            if is_own and hasattr(raw, "add_notice_handler"):  # psycopg2 has none
+                raw.add_notice_handler(cancelled_wait.on_notice)
+                stack.callback(raw.remove_notice_handler, cancelled_wait.on_notice)
+            # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
+            stack.enter_context(transaction.atomic(self._alias, savepoint=False))
+            if is_own:
+                self._begin()
+            yield
+        cancelled_wait.check()
+
+    def _begin(self) -> None:
+        statements = ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED", replication.AWAIT_STANDBYS]
+        may_prepare = self._connection.features.uses_server_side_binding  # which takes one statement at a time
+        for sql in statements if may_prepare else ["; ".join(statements)]:
+            self.execute(sql)
+
+    def _confirm(self) -> None:
+        if self.dialect == "sqlite" or self._connection.needs_rollback:
+            return
+        if self.execute(f"SELECT {replication.MAY_BE_BEHIND}") == [(True,)]:
+            raise replication.behind_error(self.url)
+        with self._atomic():
+            pass
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         """Deliver nothing, which subscribers must tolerate."""

@@ -13,7 +13,7 @@ from palm.errors import JournalError
 from palm.journal.forks import postponing_forks
 from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
 from palm.journal.subscriptions import Listener, Subscriptions
-from palm.ports.journal import TIMEOUT_S, Dialect, Transaction
+from palm.ports.journal import TIMEOUT_S, Dialect, Transaction, confirming
 
 MAX_CONNECTIONS = 8
 """The maximum number of concurrent transactions of one client. Any further transaction waits for a free connection.
@@ -37,6 +37,10 @@ class Connection(Transaction, Protocol):
     def rollback(self) -> None: ...
     def close(self) -> None: ...
 
+    def confirm(self) -> None:
+        """Roll back, and wait until all that this connection has seen is durable. Raises if it may be out of date."""
+        ...
+
 
 class Database(Protocol):
     url: str
@@ -48,6 +52,8 @@ class Database(Protocol):
 
 class PooledJournal:
     """Implements `palm.ports.journal.Journal`. Each open transaction has its own connection."""
+
+    failures = (JournalError,)
 
     def __init__(self, database: Database, migrations: Sequence[Migration] = MIGRATIONS) -> None:
         self.url = database.url
@@ -126,8 +132,9 @@ class PooledJournal:
     def _transact(self, read_only: bool) -> Iterator[Transaction]:
         connection = self._begin(read_only)
         try:
-            yield connection
-            connection.commit()
+            with confirming(connection.confirm, read_only):
+                yield connection
+                connection.commit()
         except BaseException:  # re-raised
             try:
                 connection.rollback()

@@ -176,6 +176,9 @@ class SqliteConnection:
         if self._raw.in_transaction:
             self.execute("ROLLBACK")
 
+    def confirm(self) -> None:
+        self.rollback()  # SQLite shows a commit only once it is on disk
+
     def close(self) -> None:
         self._raw.close()
         self.is_open = False

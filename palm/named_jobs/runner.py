@@ -29,7 +29,7 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.waiting_results import WaitingResults
-from palm.ports.journal import Transaction
+from palm.ports.journal import Transaction, confirmed_reads
 
 STREAM_KEEP_S = 7 * 86_400.0
 """How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
@@ -95,7 +95,8 @@ class NamedJobRunner:
         core, source = self._core, self._spec.source
         while True:  # repeats if commits were lost, or failures were queued for a retry after the source had ended
             shared = SharedState(core, self._spec.name)
-            job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
+            with confirmed_reads():
+                job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
             if job is not None and job.state == "finished":
                 if isinstance(source, IterableSource):
                     source.skip_to(position, is_end=True)

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Protocol, Sequence
 
+from palm.errors import JournalError, PalmError
+
 Dialect = Literal["sqlite", "postgresql"]
 Row = tuple[Any, ...]
 
@@ -22,6 +24,8 @@ DEFAULT_TIMEOUT_S = 60.0
 
 MIN_TIMEOUT_S = 2.0
 """The lowest limit, which is libpq's for connecting. A healthy database can need a good part of it under load."""
+
+_CONFIRMS_READS: ContextVar[bool] = ContextVar("journal_confirms_reads", default=False)
 
 
 @contextmanager
@@ -39,6 +43,29 @@ def timed_transaction(journal: Journal, timeout_s: float | None, *, read_only: b
     """Open a transaction under `journal_timeout`."""
     with journal_timeout(timeout_s or DEFAULT_TIMEOUT_S), journal.transaction(read_only=read_only) as tx:
         yield tx
+
+
+@contextmanager
+def confirmed_reads() -> Iterator[None]:
+    """Within the block, confirm read-only transactions too. Use it if a read may find an operation's work done."""
+    token = _CONFIRMS_READS.set(True)
+    try:
+        yield
+    finally:
+        _CONFIRMS_READS.reset(token)
+
+
+@contextmanager
+def confirming(confirm: Callable[[], None], read_only: bool) -> Iterator[None]:
+    """For adapters: call `confirm` after the block's transaction if it needs a confirmation that no commit gives."""
+    try:
+        yield
+    except PalmError as error:
+        if type(error) is not JournalError:  # an answer, such as NoSuchTask, and not a failure of the database
+            confirm()
+        raise
+    if read_only and _CONFIRMS_READS.get():
+        confirm()
 
 
 class Transaction(Protocol):
@@ -85,6 +112,11 @@ class Journal(Protocol):
     @property
     def dialect(self) -> Dialect: ...
 
+    @property
+    def failures(self) -> tuple[type[Exception], ...]:
+        """The exceptions with which a transaction can fail without rolling back the caller's own work."""
+        ...
+
     def now(self) -> float:
         """Return the Unix time, for comparison with times stored in the journal. In the simulator, this is simulated
         time.
@@ -98,6 +130,10 @@ class Journal(Protocol):
         at a time. PostgreSQL runs writing transactions concurrently, at the isolation level READ COMMITTED. Before you
         rely on a row's value, lock the row by updating it. A read-only transaction sees one snapshot and does not wait
         for writers. Keep transactions short, and do not nest them.
+
+        A writing transaction is **confirmed**, even if it changes nothing: it ends only once all that it has seen is as
+        durable as its own changes, and fails on a server that may be behind. So is any transaction whose block raises
+        an answer, such as NoSuchTask.
 
         Raises:
             JournalError: The database failed or refused a statement. If the commit raised the error and the error's

@@ -7,7 +7,7 @@ import os
 import re
 import time
 from collections import Counter, defaultdict
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any, Collection, NamedTuple, Sequence
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from palm.core.route import Route
 from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Dialect, Journal, Row, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Transaction, confirmed_reads
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks import blocking
 from palm.tasks.names import IS_DJANGO
@@ -384,7 +384,7 @@ class TaskTable:
         return sorted(groups.values(), key=lambda group: -group.tasks)
 
     def _numbers(self, states: Sequence[str], server: str | None, function: str, also: str = "TRUE") -> list[int]:
-        with self.journal.transaction(read_only=True) as tx:
+        with confirmed_reads(), self.journal.transaction(read_only=True) as tx:
             where, values = self._filter(tx, states, server, function)
             return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} AND {also}", values)))
 
@@ -554,10 +554,11 @@ class TaskTable:
 
     def _settle(self, numbers: Collection[int]) -> None:
         """Unblock or fail the tasks that wait for these, and so on. Dispatchers finish whatever is left."""
-        for _ in range(MAX_SETTLE_ROUNDS):
-            before, numbers = set(numbers), blocking.settle(self._transaction, numbers)
-            if numbers == before:
-                break
+        with suppress(*self.journal.failures):  # the caller's own change has been committed
+            for _ in range(MAX_SETTLE_ROUNDS):
+                before, numbers = set(numbers), blocking.settle(self._transaction, numbers)
+                if numbers == before:
+                    break
 
     def _look_up(self, id: str, columns: str) -> Row:
         with self.journal.transaction(read_only=True) as tx:

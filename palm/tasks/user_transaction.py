@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Iterator
 
 from palm.errors import BadRequest
+from palm.journal.replication import AWAIT_STANDBYS
 from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.requests import Statement
 
@@ -59,3 +60,5 @@ def _statements(operations: TaskOperations, prepared: PreparedTasks, ids: list[s
         added, statements = prepared.request.statements("postgresql", namespace, chunk)
         ids += added
         yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
+        if all(task.id for task in chunk):  # they may all exist, and then nothing is written
+            yield AWAIT_STANDBYS, [()]

@@ -135,6 +135,7 @@ EFFECTIVE_STEPS: dict[str, list[tuple[str, str]]] = {
     "journal.down": [("for: 400ms", "")],
     "journal.full": [("for: 400ms", "")],
     "journal.lose-commits": [("for: 400ms", "")],
+    "journal.standby-down": [("for: 400ms", ""), ("for: 400ms, then: promote", "")],
     "secure": [("", "")],
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],

@@ -55,7 +55,7 @@ class Tasks(RuleBasedStateMachine):
         self.sim = self.exits.enter_context(Simulation(seed=seed))
         self.sim.serve(Observed, name="front", instances=2)
         self.sim.serve(Observed, name="back")
-        self.client = self.sim.client()
+        self.client, self.impatient = self.sim.client(), self.sim.client(timeout=3)
         self.client.enqueue("front.plain", {"seconds": [0]}, id="first").result()
 
     @property
@@ -210,6 +210,25 @@ class Tasks(RuleBasedStateMachine):
         if not any(fault.kind == "rollback" and fault.end >= self.now for fault in self.history.faults):
             self.note("rollback", None, seconds)
             self.sim.inject("journal.lose-commits", seconds=seconds)
+
+    @faulty
+    @rule(seconds=st.sampled_from([1, 8, 40]), then=st.sampled_from(["catch-up", "promote"]), stage=STAGES)
+    def lose_standby(self, seconds: float, then: str, stage: str) -> None:
+        """Retry an enqueue while the synchronous standby is cut off. A task that was acknowledged must survive."""
+        self.note("journal", None, seconds)
+        self.sim.inject("journal.standby-down", seconds=seconds, then=then)
+        name, ends_at = f"task {len(self.history.orders)}", self.now + seconds
+        self.history.orders[name] = Order([stage])
+        order, is_acknowledged = {"name": name, "seconds": [0], "owner": name}, False
+        for _ in range(3):
+            with suppress(JournalError):
+                self.impatient.enqueue(stage, order, id=name, headers={"owner": name})
+                is_acknowledged = True
+                break
+        self.sim.run(max(0, ends_at - self.now) + 0.001)
+        rollbacks = [fault.end for fault in self.history.faults if fault.kind == "rollback"]
+        if is_acknowledged and max(rollbacks, default=0) < ends_at - seconds:
+            assert self.query("SELECT 1 FROM palm_tasks WHERE id = ?", name), f"{name} was acknowledged, but is lost"
 
     # -- checks -------------------------------------------------------------------------------------------------------
 

@@ -171,6 +171,7 @@ KEYS: dict[str, dict[str, object]] = {
     "client.crash": {"client": "client-0"},
     "client.freeze": {"client": "client-0", "seconds": 1},
     **dict.fromkeys(["journal.down", "journal.full", "journal.lose-commits"], {"seconds": 1}),
+    "journal.standby-down": {"seconds": 1, "then": "promote"},
     "registry.lag-watch": {"by": 1, "seconds": 1},
 }
 

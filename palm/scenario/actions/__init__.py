@@ -8,7 +8,14 @@ from __future__ import annotations
 
 from typing import Mapping
 
-from palm.scenario.actions.clients import CrashClient, FreezeClient, JournalDown, JournalFull, JournalLosesCommits
+from palm.scenario.actions.clients import (
+    CrashClient,
+    FreezeClient,
+    JournalDown,
+    JournalFull,
+    JournalLosesCommits,
+    JournalStandbyDown,
+)
 from palm.scenario.actions.links import Cut, Duplicate, Heal, Hold, LoseFrames, Reset, Shuffle, Slow, Throttle
 from palm.scenario.actions.processes import (
     Cancel,
@@ -78,7 +85,7 @@ ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 ServiceFault = ServiceDown | ServiceSlow | LoseReplies
 """The actions that inject a fault into a simulated external service, such as an HTTP API."""
 ClientFault = CrashClient | FreezeClient
-JournalFault = JournalDown | JournalFull | JournalLosesCommits
+JournalFault = JournalDown | JournalFull | JournalLosesCommits | JournalStandbyDown
 SimulatorOnlyAction = ServiceFault | Intercept | ClientFault | JournalFault
 """The actions that only the simulator can perform, because they affect the I/O of user code, simulated services or
 simulated client programs.
@@ -142,6 +149,7 @@ ACTIONS: Mapping[str, type[Action]] = {
     "journal.down": JournalDown,
     "journal.full": JournalFull,
     "journal.lose-commits": JournalLosesCommits,
+    "journal.standby-down": JournalStandbyDown,
 }
 
 

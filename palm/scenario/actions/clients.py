@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
 from palm.scenario.actions.report_text import ReportText
-from palm.scenario.parsers import DURATION, NAME, FieldKey
+from palm.scenario.parsers import DURATION, NAME, FieldKey, one_of
 from palm.scenario.primitives import ActionResult, count_from_now
 from palm.sim.journal import SimJournal
 from palm.sim.portal import SimWorld
@@ -80,6 +80,22 @@ class JournalLosesCommits:
     def perform(self, journal: SimJournal) -> ActionResult:
         standby = journal.detach_standby()
         return ActionResult(lambda: standby.missed_commits, (lambda: journal.fail_over(standby),))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JournalStandbyDown:
+    """Cuts off the journal's synchronous standby. Commits wait for it, and those that time out fail but stay visible.
+    At the end the standby catches up, or with `then: promote` takes over without those commits.
+    """
+
+    report_text: ClassVar[ReportText] = ReportText("the standby of {} was down", "commit waited", "commits waited")
+    for_ns: Annotated[int, FieldKey("for", DURATION)]
+    then: Annotated[str, FieldKey("then", one_of("an ending", ["catch-up", "promote"]))] = "catch-up"
+
+    def perform(self, journal: SimJournal) -> ActionResult:
+        standby = journal.detach_standby(is_synchronous=True)
+        end = journal.fail_over if self.then == "promote" else journal.reattach
+        return ActionResult(lambda: len(standby.waiting), (lambda: end(standby),))
 
 
 def _fail_journal(journal: SimJournal, counter: str) -> ActionResult:
