@@ -1,0 +1,80 @@
+"""Run each release's own tests of public behaviour against the working tree.
+
+    python -m tests.released.own_tests [COMMIT ...] [-- PYTEST ARGUMENTS]
+
+A failure counts unless `accepted.py` lists the test, or the test also fails on the release's own code, as it may with
+today's libraries. Releases before 0.4.0 are compared with 0.4.0 instead, because the changelog has their differences.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.released.accepted import ACCEPTED
+from tests.released.test_together import RELEASES, ROOT
+
+OLDEST_JUDGE = RELEASES.index("b3be1ae2")
+
+NOT_BEHAVIOUR = (
+    *("bench", "browser", "budgets", "cluster", "core", "fuzz", "golden", "hosts", "languages", "released", "typing"),
+    *("scenarios", "test_api.py", "test_deploy.py", "test_docs.py", "test_elsewhere.py", "test_house.py"),
+    *("test_lock.py", "test_portability.py", "wire"),
+)
+"""The tests of the repository, of costs, of internals, and of other languages' libraries, which have their own."""
+
+
+def main(arguments: list[str]) -> int:
+    split = arguments.index("--") if "--" in arguments else len(arguments)
+    releases, options = arguments[:split] or RELEASES, arguments[split + 1 :] or ["--numprocesses=4"]
+    regressions = [f"{release} {test}" for release in releases for test in regressions_since(release, options)]
+    print(*regressions, f"{len(regressions)} released tests fail without an accepted difference", sep="\n")
+    return bool(regressions)
+
+
+def regressions_since(release: str, options: list[str]) -> list[str]:
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        extract(release, folder)
+        shutil.rmtree(folder / "palm")
+        shutil.copytree(ROOT / "palm", folder / "palm")
+        failed = [test for test in failed_tests(folder, options) if not is_accepted(test)]
+        if not failed:
+            return []
+        shutil.rmtree(folder / "palm")
+        extract(RELEASES[max(RELEASES.index(release), OLDEST_JUDGE)], folder, "palm")
+        (only := folder / "only.txt").write_text("\n".join(failed))
+        failed_before = failed_tests(folder, options, PALM_ONLY_TESTS=str(only))
+        return [test for test in failed if test not in failed_before]
+
+
+def extract(release: str, folder: Path, *paths: str) -> None:
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", release, *paths])
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+
+
+def failed_tests(folder: Path, options: list[str], **environment: str) -> list[str]:
+    """Run the public tests in `folder` with the package `palm` of that folder."""
+    shutil.copy(Path(__file__).with_name("public_only.py"), folder)
+    (report := folder / "failed.txt").unlink(missing_ok=True)
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--continue-on-collection-errors"]
+    command += ["-p", "public_only", "-p", "no:anyio", "-p", "no:django", "-m", "not long and not containers"]
+    command += [f"--ignore=tests/{name}" for name in NOT_BEHAVIOUR]
+    environment |= {"PYTHONPATH": str(folder), "PALM_FAILED_TESTS": str(report)}
+    run = subprocess.run([*command, *options], cwd=folder, env=os.environ | environment)
+    if run.returncode not in (0, 1):
+        raise SystemExit(f"pytest could not run the release's tests: exit status {run.returncode}")
+    return report.read_text().splitlines()
+
+
+def is_accepted(test: str) -> bool:
+    rewritten = {id for difference in ACCEPTED for id in difference.rewritten_tests}
+    return test in rewritten or test.partition("[")[0] in rewritten
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
