@@ -1,4 +1,4 @@
-"""The checks that a change must pass. `pip install nox && nox` runs those that CI runs.
+"""The checks that a change must pass. `pip install nox && nox` runs lint, types, import layers and the tests.
 
 `nox --no-venv -s NAME` uses the tools in the active environment and installs nothing.
 """
@@ -138,7 +138,8 @@ def site(session: nox.Session) -> None:
     """Build the manual as a web site in build/site."""
     if session.venv_backend != "none":
         session.install("sphinx", "myst-parser", "furo")
-    session.run("sphinx-build", "--fail-on-warning", "--conf-dir", "docs", ".", "build/site", *session.posargs)
+    options = ("--fail-on-warning", "--fresh-env")  # the pages of linked folders are found while the sources are read
+    session.run("sphinx-build", *options, "--conf-dir", "docs", ".", "build/site", *session.posargs)
 
 
 @nox.session

@@ -93,7 +93,7 @@ def rendered(results: Results) -> dict[str, str]:
         full.append([f"`{row.benchmark}`", row.workload, palm, _listed(others), str(rounds)])
         if row.in_readme:
             others.pop("ButterflyServer", None)
-            short.append([row.workload, palm, _listed(others)])
+            short.append([row.workload + (" (one round)" if rounds == 1 else ""), palm, _listed(others)])
     return {PAGE: _markdown(full), README: _markdown(short)}
 
 

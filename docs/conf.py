@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+from collections.abc import Iterator
+from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +28,8 @@ html_static_path = ["site.css"]
 html_css_files = ["site.css"]
 
 ROOT = Path(__file__).parents[1]
-# Pages link to source files, which are not part of the site. tests/test_docs.py checks all links.
-suppress_warnings = ["myst.xref_missing"]
+LANGUAGES = {".java": "java", ".py": "python", ".xml": "xml", ".yaml": "yaml"}
+_linked_folders: set[Path] = set()
 
 
 def _add_contents(app: Any, name: str, source: list[str]) -> None:
@@ -41,6 +44,30 @@ def _add_contents(app: Any, name: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n" + "\n".join(pages) + "\n```\n"
 
 
+def _link_folders(app: Any, name: str, source: list[str]) -> None:
+    """Point each link to a folder, such as an example's, at a page that shows the folder's files."""
+
+    def replace(link: re.Match[str]) -> str:
+        folder = (ROOT / name).parent / link[2]
+        if not folder.is_dir():
+            return link[0]
+        _linked_folders.add(folder.resolve())
+        return f'<a href="{link[2]}/files.html">{link[1]}</a>'
+
+    source[0] = re.sub(r"\[([^\]]+)\]\(([\w./-]+)\)", replace, source[0])
+
+
+def _folder_pages(app: Any) -> Iterator[tuple[str, dict[str, str], str]]:
+    for folder in sorted(_linked_folders):
+        title = folder.relative_to(ROOT).as_posix()
+        body = [f"<h1>{escape(title)}</h1>"]
+        for name in subprocess.check_output(["git", "ls-files"], cwd=folder, text=True).splitlines():
+            text = (folder / name).read_text(encoding="utf-8", errors="replace")
+            language = LANGUAGES.get(Path(name).suffix, "text")
+            body += [f"<h2>{escape(name)}</h2>", app.builder.highlighter.highlight_block(text, language, force=True)]
+        yield f"{title}/files", {"title": title, "body": "\n".join(body)}, "page.html"
+
+
 def _write_front_page(app: Any, error: Exception | None) -> None:
     """Serve the README's page as the site's index too."""
     if error is None and app.builder.name == "html":
@@ -49,4 +76,6 @@ def _write_front_page(app: Any, error: Exception | None) -> None:
 
 def setup(app: Any) -> None:
     app.connect("source-read", _add_contents)
+    app.connect("source-read", _link_folders)
+    app.connect("html-collect-pages", _folder_pages)
     app.connect("build-finished", _write_front_page)

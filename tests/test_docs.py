@@ -8,6 +8,7 @@ import re
 import shlex
 import sys
 import tokenize
+import tomllib
 from functools import cache
 from io import StringIO
 from itertools import chain
@@ -26,6 +27,7 @@ from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
+from tests.released.test_together import RELEASES
 from tests.support import forked
 from tests.support.cluster import cluster
 from tools import api
@@ -300,3 +302,43 @@ def test_troubleshooting_quotes_messages_that_exist() -> None:
     quotes = blocks(ROOT / "docs" / "troubleshooting.md", "text")
     fragments = [fragment for quote in quotes for fragment in re.split(r"<\w+>", quote.strip())]
     assert quotes and [fragment for fragment in fragments if not is_in_a_string(fragment, sources)] == []
+
+
+def test_troubleshooting_explains_every_exported_exception() -> None:
+    page = prose(ROOT / "docs" / "troubleshooting.md")
+    explained = {*_HEADING.findall(page), *re.findall(r"`(\w+)`", page)}
+    values = {name: getattr(palm, name) for name in palm.__all__}
+    exceptions = {name for name, value in values.items() if isinstance(value, type) and issubclass(value, Exception)}
+    assert len(exceptions) > 20 and exceptions - explained == set()
+
+
+# -- statements that the code decides ---------------------------------------------------------------------------------
+
+
+def test_pages_name_the_supported_versions_of_python() -> None:
+    versions = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
+    claims = {claim for page in PAGES for claim in re.findall(r"needs? Python (3\.\d+ \w+ [\w.]*\w)", prose(page))}
+    assert claims == {f"{versions[0]} to {versions[-1]}"}
+
+
+def test_method_explains_only_benchmarks_that_have_a_row() -> None:
+    figures, method = prose(ROOT / "docs" / "performance.md").split("## Method")
+    explained = set(re.findall(r"\*\*`(\w+)`\*\*", method))
+    assert explained and explained <= set(re.findall(r"(?m)^\| `(\w+)`", figures))
+
+
+def test_architecture_lists_the_layers_that_are_enforced() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    enforced = [layer.replace("palm.", "") for layer in contracts[0]["layers"] if layer != "palm.errors"]
+    assert blocks(ROOT / "ARCHITECTURE.md", "text")[1].splitlines() == enforced
+
+
+def test_changelog_dates_every_release_and_names_its_commit() -> None:
+    headings = re.findall(r"(?m)^## (\d.*)", prose(ROOT / "CHANGELOG.md"))
+    commits = [re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d, commit (\w+)\)", heading)[1] for heading in headings]
+    assert [commit[:7] for commit in reversed(commits)] == [release[:7] for release in RELEASES]
+
+
+def test_named_jobs_have_one_name() -> None:
+    files = [*PAGES, *(ROOT / "palm").rglob("*.py")]
+    assert [name_of(file) for file in files if re.search(r"(?i)durable\s+job", file.read_text(encoding="utf-8"))] == []

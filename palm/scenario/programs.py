@@ -1,5 +1,5 @@
 """Parses a scenario's `programs` block, which lists Python functions to run as client programs, for example to run a
-durable job or to submit background tasks.
+named job or to submit background tasks.
 """
 
 from __future__ import annotations

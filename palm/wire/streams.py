@@ -1,4 +1,4 @@
-"""The payloads that the client of a durable job exchanges with a stateful stream server (`KeyedServer` or
+"""The payloads that the client of a named job exchanges with a stateful stream server (`KeyedServer` or
 `WindowedServer`).
 
 Keyed and windowed servers do not store any state themselves. The client sends a batch of events together with the

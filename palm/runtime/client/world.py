@@ -128,7 +128,7 @@ class ClientWorld(Protocol):
         ...
 
     def journal(self, url: str) -> Journal:
-        """Return the journal (the database for durable jobs) at `url`, without connecting to it. An empty `url` selects
+        """Return the journal (the database for named jobs) at `url`, without connecting to it. An empty `url` selects
         the default journal. The simulator returns the same journal for every URL.
         """
         ...

@@ -80,7 +80,7 @@ class ProcessContext:
             world: Takes a client's name, and creates the threads and event loop on which that client runs.
             on_mark: Called whenever user code calls `self.mark`.
             namespace: The name of the cluster.
-            journal: The URL of the database that this process's clients use for durable jobs, or "" for the default.
+            journal: The URL of the database that this process's clients use for named jobs, or "" for the default.
         """
         self.world = world
         self.namespace = namespace

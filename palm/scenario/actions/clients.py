@@ -1,5 +1,5 @@
 """Scenario actions that inject faults into client programs and into the journal, the database that records the progress
-of durable jobs.
+of named jobs.
 
 Faults in client programs and in the journal can be injected only in the simulator.
 """
