@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
-from palm.journal import forks, named_pipes, sqlite_returning
+from palm.journal import forks, named_pipes, sqlite_checkpoints, sqlite_returning
 from palm.ports.journal import TIMEOUT_S, Dialect, Row
 
 LOCK_TIMEOUT_S = 10.0
@@ -60,6 +60,8 @@ class SqliteDatabase:
             _execute_when_unlocked(connection, "PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             connection.execute("PRAGMA foreign_keys = ON")
+            if sqlite_checkpoints.IS_NEEDED:
+                connection.checkpoints = sqlite_checkpoints.Checkpoints(connection.execute, path, self._connector)
         except JournalError:
             connection.close()
             raise
@@ -115,6 +117,7 @@ class SqliteConnection:
     """Implements `palm.journal.pool.Connection` for a connection in autocommit mode."""
 
     is_reusable = True
+    checkpoints: sqlite_checkpoints.Checkpoints | None = None
 
     def __init__(self, raw: sqlite3.Connection, url: str, publish: Callable[[str, str], None]) -> None:
         """Wrap a connection. After a commit, `publish` is called with the channel and text of each notification."""
@@ -159,6 +162,13 @@ class SqliteConnection:
         if read_only:
             self.execute("BEGIN DEFERRED")
             return
+        self._lock()
+        if self.checkpoints is not None and self.checkpoints.is_due():
+            self.checkpoints.run()
+            self.rollback()  # only a transaction that begins after the checkpoint can reset the log
+            self._lock()
+
+    def _lock(self) -> None:
         # Poll for the write lock here. SQLite's busy handler sleeps for up to 100 ms between attempts, which would let
         # a process that commits in a loop starve the other processes.
         self.execute("PRAGMA busy_timeout = 0")
@@ -180,6 +190,8 @@ class SqliteConnection:
         self.rollback()  # SQLite shows a commit only once it is on disk
 
     def close(self) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.close()
         self._raw.close()
         self.is_open = False
 
