@@ -55,7 +55,7 @@ class DashboardEvents:
         }
         response = web.StreamResponse(headers=headers)
         await response.prepare(request)
-        while not self.is_stopping:
+        while request.method != "HEAD" and not self.is_stopping:
             await response.write(await self._next_event(is_viewer(request)))
             await asyncio.sleep(EVENT_INTERVAL_S)
         return response

@@ -47,7 +47,8 @@ async def send_result(request: web.Request, result: bytes, reservation: Reservat
     A large result is completely written before this function returns. While the result is being written, its size is
     charged to the request's memory reservation (`reservation`).
     """
-    if len(result) <= SLICE_BYTES:
+    # aiohttp leaves out the body for HEAD, but not from a streamed response.
+    if len(result) <= SLICE_BYTES or request.method == hdrs.METH_HEAD:
         return web.Response(body=result, headers=_RESULT_HEADERS)
     reservation.hold_result(len(result))
     response = web.StreamResponse(headers=_RESULT_HEADERS)

@@ -50,6 +50,8 @@ class WebSocketRoute:
     async def serve(self, request: web.Request) -> web.StreamResponse:
         if self._is_draining:
             raise web.HTTPServiceUnavailable(text="the gateway is shutting down")
+        if request.method != "GET":  # aiohttp would upgrade a HEAD request too
+            raise web.HTTPBadRequest(text="a WebSocket handshake must use GET")
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
         # Ignore the handshake's tracing headers, because later jobs on this connection belong to other traces.
         handshake = [header for header in request.headers.items() if header[0].lower() not in TRACE_HEADERS]
