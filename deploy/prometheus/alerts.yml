@@ -121,12 +121,21 @@ groups:
           description: Tasks and named jobs cannot continue until its database is back.
 
       - alert: PalmTasksHaveNoDispatcher
-        expr: max by (server) (palm_tasks{state="waiting"}) > 0 and max by (server) (palm_task_dispatchers) == 0
+        expr: max by (server) (palm_tasks{state=~"waiting|running"}) > 0 and max by (server) (palm_task_dispatchers) == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: Tasks of server {{ $labels.server }} are waiting, and no process dispatches them.
           description: Start the server with `palm run --journal`.
+
+      # Without `cause` in the condition, the alert also fires if the cause keeps changing.
+      - alert: PalmTaskWorkersFailing
+        expr: max by (server) (palm_task_workers_failing) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Instances of server {{ $labels.server }} cannot claim tasks.
+          description: "`palm why` shows the cause, as does the label `cause` of palm_task_workers_failing."
 
       # The second line covers a server's first scrape, and the third covers gateways of earlier releases.
       - alert: PalmTasksFailed

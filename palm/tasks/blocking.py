@@ -14,6 +14,7 @@ from typing import Callable, Collection
 
 from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
+from palm.ports.journal import Dialect
 from palm.tasks.notices import CHECK
 from palm.tasks.records import FAILED_STAGE, NOWHERE, parse_queue
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
@@ -162,8 +163,13 @@ def missing_parent(tx: TaskTransaction, number: int) -> str | None:
 
 
 def _with_after_ids(tx: TaskTransaction) -> str:
-    each = "json_each(task.after_ids)" if tx.dialect == "sqlite" else "json_array_elements_text(task.after_ids::JSON)"
-    return f"palm_tasks AS task, {each} AS listed"
+    return f"palm_tasks AS task, {listed_parents(tx.dialect)}"
+
+
+def listed_parents(dialect: Dialect) -> str:
+    """Return the SQL table `listed`, whose `value` is each id in the `after_ids` of `task`."""
+    each = "json_each(task.after_ids)" if dialect == "sqlite" else "json_array_elements_text(task.after_ids::JSON)"
+    return f"{each} AS listed"
 
 
 def replay(tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None) -> list[int]:

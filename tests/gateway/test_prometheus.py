@@ -92,15 +92,23 @@ def test_http_call_wakes_a_server_without_pods_even_if_it_gives_up(timeout_s: fl
     assert_on_scrapes(tmp_path, before, after, f"({query}) > bool 0", {"29m": 0, "31m": 1, "50m": int(timeout_s > 1)})
 
 
-def test_enqueued_task_wakes_a_server_without_pods(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", ["", "?key=account"])
+def test_enqueued_task_wakes_a_server_without_pods(options: str, tmp_path: Path) -> None:
     query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
     with cluster() as made:
         url = gateway(made, "--journal", f"sqlite:///{tmp_path}/journal.db").url
         before = scrape(url)
-        urllib.request.urlopen(f"{url}/enqueue/shout.loud", b"x", timeout=30).close()
+        urllib.request.urlopen(f"{url}/enqueue/shout.loud{options}", b"x", timeout=30).close()
         wait_until(lambda: 'palm_tasks{server="shout",state="waiting"}' in scrape(url), 30, str, every_s=0.3)
         after = scrape(url)
     assert_on_scrapes(tmp_path, before, after, query, {"29m": 0, "31m": 1})
+
+
+def test_task_that_was_running_when_the_last_pod_died_wakes_the_server(tmp_path: Path) -> None:
+    query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
+    running = {"palm_registry_up": "1", 'palm_tasks{server="shout",state="running"}': "3"}
+    before, after = (running | {'palm_task_dispatchers{server="shout"}': count} for count in "10")
+    assert_on_scrapes(tmp_path, before, after, query, {"29m": 0, "31m": 3})
 
 
 @contextmanager

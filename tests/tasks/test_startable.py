@@ -1,0 +1,62 @@
+"""While a server has no dispatcher, the tasks that one would start count as waiting."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import psycopg
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+
+from palm import Client
+from palm.journal.urls import open_journal
+from palm.tasks.table import TaskTable
+
+TASKS = st.tuples(
+    st.sampled_from(["a.run", "b.run"]),
+    st.sampled_from([None, "k", "k", "j"]),
+    st.sampled_from([None, None, 3600]),
+    st.lists(st.integers(0, 5), max_size=2),
+    st.booleans(),
+)
+"""A task's route, key, delay and parents, and whether it is done."""
+
+
+@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    url = f"{tmp_path}/journal.db" if dialect == "sqlite" else request.getfixturevalue("postgres_url")
+    names = count()
+
+    @settings(max_examples=12, suppress_health_check=list(HealthCheck))
+    @given(st.lists(TASKS, min_size=1, max_size=6))
+    @example([("a.run", "k", None, [], False), ("b.run", "k", None, [], False)])
+    @example([("a.run", None, None, [], True), ("b.run", None, None, [0], False), ("b.run", "k", None, [1], False)])
+    def check(tasks: list[tuple]) -> None:
+        table = TaskTable(journal, f"n{next(names)}")
+        with closing(Client(journal=url, namespace=table.namespace)) as client:
+            for id, (route, key, delay, parents, _) in enumerate(tasks):
+                after = [parent % id for parent in parents if id]
+                client.enqueue(route, id=id, key=key, delay=delay, after=after, connection=connection)
+        with journal.transaction() as tx:
+            tx.executemany(
+                "UPDATE palm_tasks SET state = 'done', finished_at = 1, due_at = ? WHERE namespace = ? AND id = ?",
+                [(time.time() + 3600, table.namespace, str(id)) for id, task in enumerate(tasks) if task[-1]],
+            )
+            rows = tx.execute("SELECT number FROM palm_tasks WHERE namespace = ?", [table.namespace])
+        before = table.backlogs()
+        table._settle([number for (number,) in rows])
+        with journal.transaction() as tx:  # with a dispatcher, only unblocked tasks count
+            tx.executemany(
+                "INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES (?, ?, ?, ?)",
+                [(table.namespace + one.server, table.namespace, one.server, time.time() + 3600) for one in before],
+            )
+        assert [one.counts for one in before] == [one.counts for one in table.backlogs()]
+
+    # On the application's connection, `after` is not even looked up.
+    connection = None if dialect == "sqlite" else psycopg.connect(url, autocommit=True)
+    with closing(open_journal(url)) as journal, closing(connection or journal):
+        check()
