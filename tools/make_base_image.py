@@ -22,8 +22,8 @@ import imported_image
 from packaging.requirements import Requirement
 
 DISTRIBUTION = "palm-cluster"
-EXTRA = "gateway"
-"""The extra that the Dockerfile installs."""
+EXTRAS = ("gateway", "postgres")
+"""The extras that the Dockerfile installs."""
 HOME = "/usr/local"
 # The dynamic linker searches here by default, so neither a cache nor LD_LIBRARY_PATH is needed.
 LIBRARIES = "/usr/lib"
@@ -70,17 +70,17 @@ def standard_library() -> Iterator[tuple[str, Path]]:
 def required_distributions() -> dict[str, metadata.Distribution]:
     """Return PALM's installed dependencies, including transitive ones, its build backend and pip."""
     found: dict[str, metadata.Distribution] = {}
-    waiting = [(DISTRIBUTION, EXTRA), ("hatchling", ""), ("pip", "")]
+    waiting = [(DISTRIBUTION, {*EXTRAS}), ("hatchling", set[str]()), ("pip", set[str]())]
     while waiting:
-        name, extra = waiting.pop()
+        name, extras = waiting.pop()
         distribution = metadata.distribution(name)
         if distribution.name in found:
             continue
         found[distribution.name] = distribution
         for line in distribution.requires or ():
             requirement = Requirement(line)
-            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
-                waiting.append((requirement.name, ""))
+            if requirement.marker is None or any(requirement.marker.evaluate({"extra": one}) for one in {"", *extras}):
+                waiting.append((requirement.name, requirement.extras))
     del found[DISTRIBUTION]  # the Dockerfile installs PALM itself
     return found
 

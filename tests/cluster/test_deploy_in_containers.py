@@ -19,7 +19,8 @@ from docker.errors import APIError
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from tests.support.cluster import wait_until
+from palm import Client
+from tests.support.cluster import cluster, wait_until
 from tests.support.containers import etcd_image, free_port
 from tests.support.tools import require
 
@@ -33,6 +34,11 @@ POLL_INTERVAL_S = 1.0
 """For conditions that start a process or ask the engine each time."""
 EARLY_HEALTH_CHECKS = {"services": {name: {"healthcheck": {"interval": "5s"}} for name in ("server", "gateway")}}
 """By default, Docker runs the first health check after 30 s."""
+LIST_VERSIONS = """
+from importlib.metadata import distributions
+for one in distributions():
+    print(f"{one.name}=={one.version}".lower().replace("_", "-"))
+"""
 
 
 def shout(url: str, token: str) -> bytes:
@@ -89,6 +95,22 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
                 container.remove(v=True, force=True)
             for leftover in (*engine.volumes.list(filters=of_project), *engine.networks.list(filters=of_project)):
                 leftover.remove()
+
+
+def test_image_runs_a_task_from_a_postgresql_journal_with_the_locked_versions(image: str, postgres_url: str) -> None:
+    options = {"network_mode": "host", "environment": {"PALM_JOURNAL": postgres_url}, "detach": True}
+    files = [f"{ROOT / 'examples/single'}:/app:ro"]
+    with cluster() as made, closing(Client(journal=postgres_url)) as client, closing(docker.from_env()) as engine:
+        server = engine.containers.run(image, ["run", "shout.py", "--etcd", made.endpoint], volumes=files, **options)
+        try:
+            task = client.enqueue("shout.loud", b"hello")
+            wait_until(lambda: task.state == "done", START_S, lambda: str(server.logs()), POLL_INTERVAL_S)
+            assert task.result() == b"HELLO!"
+            installed = server.exec_run(["python", "-c", LIST_VERSIONS]).output.decode().split()
+        finally:
+            server.remove(force=True)
+    unlocked = set(installed) - set((ROOT / "requirements.lock").read_text().split())
+    assert [line.partition("==")[0] for line in unlocked] == ["palm-cluster"]
 
 
 class Pod:
