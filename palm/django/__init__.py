@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from palm.django.backend import Backend
 from palm.django.declarations import task
+from palm.django.progress import get_progress, set_progress
 from palm.django.server import Server
 
-__all__ = ["Backend", "Server", "task"]
+__all__ = ["Backend", "Server", "get_progress", "set_progress", "task"]

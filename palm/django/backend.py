@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, Iterator, Mapping, Sequence
@@ -26,8 +27,9 @@ from palm.django.tasks_api import BaseTaskBackend, InvalidTask, exceptions, sign
 from palm.errors import BadRequest, NoSuchTask, did_you_mean
 from palm.journal.urls import open_journal
 from palm.tasks.declared_schedules import DeclaredSchedule
+from palm.tasks.insertion import Insertion
 from palm.tasks.requests import KEEP_S, NewTask, Request, check_id, new_task, request_for
-from palm.tasks.table import TaskTable, insert, server_of
+from palm.tasks.table import TaskTable, server_of
 
 SERVER = "django"
 FUNCTION = "run"
@@ -63,16 +65,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         now = time.time()
         id = f"{int(now * 1000):012x}{os.urandom(10).hex()}"  # increasing ids keep inserts at the end of the index
         request, new = prepare(self, Call(task, list(args), dict(kwargs), now), id)
-        table = self._table()
-        if not connections[self.database].in_atomic_block:
-            try:
-                table.add(request, [new])
-            except NoSuchTask as error:
-                raise exceptions.TaskResultDoesNotExist(str(error)) from error
-        elif isinstance(table.journal, DjangoJournal):
-            _insert(table, request, new)
-        else:
-            transaction.on_commit(partial(_insert, table, request, new), self.database)
+        stored_id = self._store(request, new)
+        if stored_id != id:  # a waiting task has absorbed this one
+            with suppress(exceptions.TaskResultDoesNotExist):  # it may have run and expired since
+                return self.get_result(stored_id)
+        id = stored_id
         result = new_result(id, Call.decode(new.payload, request.queue.priority, self.alias), now)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -113,6 +110,20 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
                 _schedule(self, name)
             except Exception as error:  # importing the task can raise anything
                 yield checks.Error(f"task backend {self.alias!r}: schedule {name!r}: {error}", id="palm.E002")
+
+    def _store(self, request: Request, task: NewTask) -> str:
+        """Add a task as part of the current transaction, and return the id that stands for it."""
+        table, connection = self._table(), connections[self.database]
+        if isinstance(table.journal, DjangoJournal):
+            must_hold = request.unique is not None and not connection.get_autocommit()
+            if connection.in_atomic_block or must_hold:
+                return _insert(table, request, task, is_callers=True)
+        elif connection.in_atomic_block:
+            return _insert_on_commit(table, request, task, self.database)
+        try:
+            return table.add(request, [task])[0]
+        except NoSuchTask as error:
+            raise exceptions.TaskResultDoesNotExist(str(error)) from error
 
     def _table(self) -> TaskTable:
         url = isolation.stand_in(self.journal_url, self.database) or self.journal_url
@@ -164,7 +175,8 @@ def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Reques
         keep=backend._keep,
         **options,
     )
-    return request, new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)
+    new = new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)
+    return request, new if request.unique is None else new._replace(identity=call.identity())
 
 
 def _check_timeout(timeout: Any) -> None:
@@ -178,10 +190,28 @@ def _schedule(backend: Backend, name: str) -> DeclaredSchedule:
     return declared_schedule(backend.alias, name, backend.options["SCHEDULES"][name], partial(prepare, backend))
 
 
-def _insert(table: TaskTable, request: Request, task: NewTask) -> None:
-    """Add a task without looking up its `after`, which takes a lock that must not last for a user's transaction."""
+def _insert(table: TaskTable, request: Request, task: NewTask, *, is_callers: bool = False, adds: bool = False) -> str:
+    """Add a task without looking up its `after`, which takes a lock that must not last for a user's transaction. With
+    `adds`, no waiting task absorbs it.
+    """
+    insertion = Insertion(table.journal.dialect, table.namespace, request, [task], is_callers=is_callers)
+    insertion.can_be_absorbed &= not adds
     with table.journal.transaction() as tx:
-        insert(tx, table.journal.dialect, table.namespace, request, [task])
+        return insertion.run(tx)[0]
+
+
+def _insert_on_commit(table: TaskTable, request: Request, task: NewTask, database: str) -> str:
+    """Add a task to a separate journal once the transaction has committed, and return the id to report for it now.
+
+    No task can be held in another database. If the one that would absorb this task has started by the commit, this task
+    is added after all. If there is none now, the caller gets this task's own id, which must then come to exist.
+    """
+    absorbing = ""
+    if request.unique is not None:
+        with table.journal.transaction(read_only=True) as tx:
+            [absorbing] = Insertion(table.journal.dialect, table.namespace, request, [task]).absorbed_by(tx)
+    transaction.on_commit(partial(_insert, table, request, task, adds=not absorbing), database)
+    return absorbing or task.id
 
 
 def journal_identity(backend: Backend) -> object:

@@ -11,7 +11,7 @@ from typing import Any, Callable, Iterable
 from palm.django.tasks_api import InvalidTask, base
 from palm.errors import BadRequest, Retry, did_you_mean
 from palm.runtime.user_code.declarations.options import MAX_RETRIES, Options, function, options_of
-from palm.tasks.requests import After, Duration, TaskId, check_id
+from palm.tasks.requests import After, Duration, TaskId, check_id, check_limit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +26,8 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
     rate: str | None = None
     at_most_once: bool = False
     key: str | None = None
+    limit: int | None = None
+    unique: str | None = None
     expires: float | datetime | None = None
     after: tuple[str, ...] = ()
 
@@ -40,6 +42,8 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
         self,
         *,
         key: TaskId | None = None,
+        limit: int | None = None,
+        unique: TaskId | None = None,
         expires: Duration | datetime | None = None,
         after: After | None = None,
         **options: Any,
@@ -48,6 +52,9 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
 
         Args:
             key: Tasks with the same key run one at a time, in the order of enqueueing.
+            limit: How many tasks with the `key` may run at once.
+            unique: If this task is waiting for its first start with this value and the same arguments, `enqueue`
+                returns its result and adds nothing.
             expires: Seconds, a `timedelta` or a `datetime` by which the task must start.
             after: The results or ids of the tasks that must succeed first.
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`.
@@ -57,6 +64,10 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
         try:
             if key is not None:
                 changes["key"] = check_id(key, "key")
+            if limit is not None:
+                changes["limit"] = check_limit(limit)
+            if unique is not None:
+                changes["unique"] = check_id(unique, "unique value")
             if expires is not None:
                 changes["expires"] = as_seconds(expires)
             if after is not None:
@@ -95,7 +106,7 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     """
     known = [*_DEFAULTS, *_FUNCTION_OPTIONS]
     for name in options:
-        if name in ("key", "expires", "after", "run_after"):
+        if name in ("key", "limit", "unique", "expires", "after", "run_after"):
             raise InvalidTask(f"{name} is chosen for each call: write your_task.using({name}=...).enqueue()")
         if name not in known:
             raise InvalidTask(f"@task has no option {name!r}{did_you_mean(name, known)}")

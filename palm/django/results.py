@@ -18,7 +18,7 @@ from palm.tasks.records import TaskTry
 from palm.tasks.table import StoredTask
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
-_ORDER_OPTIONS = ("key", "expires", "after")
+_ORDER_OPTIONS = ("key", "limit", "unique", "expires", "after")
 _CLASS_NOTE = "exception class: "
 _CLASS_LINE = re.compile(rf"(?m)^[ |]*{_CLASS_NOTE}(\S+)\n")
 
@@ -37,7 +37,7 @@ class Call(NamedTuple):
     """The time that `enqueue` reported, which is before the row is written."""
 
     def order_options(self) -> dict[str, Any]:
-        """Return the values of `key`, `expires` and `after` that the task has."""
+        """Return the values of `key`, `limit`, `unique`, `expires` and `after` that the task has."""
         options = {name: getattr(self.task, name, None) for name in _ORDER_OPTIONS}
         return {name: value for name, value in options.items() if value not in (None, ())}
 
@@ -46,6 +46,12 @@ class Call(NamedTuple):
         fields = {"task": task.module_path, "args": self.args, "kwargs": self.kwargs, "queue_name": task.queue_name}
         options = {"run_after": task.run_after, "backend": task.backend, "enqueued_at": self.enqueued_at}
         return json.dumps(normalize_json(fields) | options | self.order_options(), default=datetime.isoformat).encode()
+
+    def identity(self) -> bytes:
+        """Return what `unique` compares: the task and its arguments, without the times that differ for each call."""
+        task = self.task
+        call = [task.module_path, task.backend, task.queue_name, self.args, sorted(self.kwargs.items())]
+        return json.dumps(normalize_json(call)).encode()
 
     @staticmethod
     def backend_of(payload: bytes) -> str | None:

@@ -67,6 +67,8 @@ _SCHEMAS = {
             **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},
             "error": {"oneOf": [_PROBLEM, {"type": "null"}]},
             "key": {"type": ["string", "null"]},
+            "limit": {"type": ["integer", "null"]},
+            "progress": {"description": "The last value that the task's function has reported, or null"},
             "start_by": _TIME,
             "is_blocked": {"type": "boolean", "description": "Whether it waits for other tasks or for its key"},
             "tries": {
@@ -167,6 +169,8 @@ def _task_paths() -> Json:
         _parameter("query", "at", "The time before which the task does not start", _STRING | {"format": "date-time"}),
         _parameter("query", "expires", "Seconds, or a time, by which the task must start", _STRING),
         _parameter("query", "key", "Tasks with the same key run one at a time, in order", _STRING),
+        _parameter("query", "limit", "How many tasks with the key may run at once", {"type": "integer"}),
+        _parameter("query", "unique", "Return a waiting task with this value, route and payload instead", _STRING),
         _parameter("query", "after", "The ids of tasks that must be done first", {"type": "array", "items": _STRING}),
         *shared,
     ]

@@ -15,6 +15,8 @@ from palm.gateway.tokens import Scope
 
 _ERROR_FIELDS = frozenset({"error", "detail", "text", "traceback", "evidence", "cause"})
 
+MAX_PROGRESS_DEPTH = 16
+
 _NAMED = "function|server|class|argument|parameter|column|field|table|topic|task|job|middleware|File|store[ ]of"
 
 _QUOTED = re.compile(
@@ -40,11 +42,25 @@ def visible_to(request: web.Request, value: Any) -> Any:
 
 
 def redact(value: Any, field: str = "") -> Any:
-    """Return a copy of a JSON value in whose error texts each quoted value, except a name, is replaced with "…"."""
+    """Return a copy of a JSON value in whose error texts each quoted value, except a name, is replaced with "…". So
+    is each text in a task's progress.
+    """
+    if field == "progress":
+        return _without_texts(value, MAX_PROGRESS_DEPTH)
     if isinstance(value, dict):
         return {name: redact(item, name) for name, item in value.items()}
     if isinstance(value, list):
         return [redact(item, field) for item in value]
     if isinstance(value, str) and field in _ERROR_FIELDS:
         return _QUOTED.sub(lambda match: match["name"] or "…", value)
+    return value
+
+
+def _without_texts(value: Any, depth: int) -> Any:
+    if isinstance(value, str) or not depth:
+        return "…"
+    if isinstance(value, dict):
+        return {name: _without_texts(item, depth - 1) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_without_texts(item, depth - 1) for item in value]
     return value

@@ -41,6 +41,7 @@ MAX_LISTED = 1_000
 _CONDITIONS = ("expires", "key", "after", "overlap")
 """Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
 
+_ENQUEUE_PARAMETERS = ("id", "delay", "at", "expires", "key", "unique", "after", "keep")
 
 NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
 
@@ -83,6 +84,10 @@ class TaskRoutes:
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
         read_expires = _time if ":" in request.query.get("expires", "") else _seconds
         options |= {"expires": read_expires(request, "expires"), "key": request.query.get("key")}
+        options["unique"], known = request.query.get("unique"), [*_ENQUEUE_PARAMETERS]
+        if "key" in request.query:  # without a key, `limit` may be a parameter of the caller's own
+            options["limit"] = _whole_number(request, "limit")
+            known.append("limit")
         options["after"] = request.query.getall("after", [])
         for parent in options["after"]:
             await self._require_task(request, check_id(parent))
@@ -95,9 +100,9 @@ class TaskRoutes:
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             task = await self._client.enqueue(route, payload, id=id, **options)
-            warning = "" if id is None else await self._check_repeat(id, parse_route(route), payload)
+            warning = "" if id != task.id else await self._check_repeat(task.id, parse_route(route), payload)
         body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
-        return _accepted(request, body, "id", "delay", "at", "expires", "key", "after", "keep", warning=warning)
+        return _accepted(request, body, *known, warning=warning)
 
     async def _route_of(self, id: str) -> Route:
         return await self._client.use_tasks(lambda table: table.route(id))
@@ -320,6 +325,13 @@ def _seconds(request: web.Request, name: str) -> float | None:
         return None if text is None else float(text)
     except ValueError:
         raise BadRequest(f"{name} is {text!r:.80}; it must be a number of seconds") from None
+
+
+def _whole_number(request: web.Request, name: str) -> int | None:
+    text = request.query.get(name)
+    if text is not None and not re.fullmatch(r"[0-9]{1,18}", text):
+        raise BadRequest(f"{name} is {text!r:.80}; it must be a whole number")
+    return None if text is None else int(text)
 
 
 def _time(request: web.Request, name: str) -> datetime | None:

@@ -397,8 +397,39 @@ CLAIMS: Migration = (
     ),
 )
 
+UNIQUE_LIMIT_PROGRESS: Migration = (
+    "ALTER TABLE palm_dispatchers ADD COLUMN machine TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN unique_key TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN key_limit INTEGER",
+    "ALTER TABLE palm_tasks ADD COLUMN progress BYTEA",
+    "ALTER TABLE palm_tasks ADD COLUMN progress_stage BIGINT",
+    """CREATE INDEX palm_tasks_unclaimed ON palm_tasks (namespace, unique_key)
+        WHERE unique_key IS NOT NULL AND started_at IS NULL AND finished_at IS NULL""",
+    """CREATE INDEX palm_tasks_finished_by_key ON palm_tasks (namespace, key, number)
+        WHERE key IS NOT NULL AND finished_at IS NOT NULL""",
+    # Keeps an unclaimed task from being claimed until the transaction ends, or returns false, but never waits or fails.
+    # A claim skips a row that is locked FOR KEY SHARE. That lock ignores updates, such as a cancellation after the
+    # transaction's snapshot, so a stronger one checks the row, and is released again by the inner exception.
+    {
+        "postgresql": [
+            """CREATE OR REPLACE FUNCTION palm_hold_task(task BIGINT) RETURNS BOOLEAN LANGUAGE plpgsql AS $$ BEGIN
+                PERFORM FROM palm_tasks WHERE number = task FOR KEY SHARE NOWAIT;
+                BEGIN
+                    SELECT number INTO STRICT task FROM palm_tasks
+                    WHERE number = task AND started_at IS NULL AND finished_at IS NULL FOR SHARE NOWAIT;
+                    RAISE raise_exception;
+                EXCEPTION WHEN raise_exception THEN RETURN TRUE;
+                END;
+            EXCEPTION WHEN lock_not_available OR serialization_failure OR no_data_found OR insufficient_privilege
+                THEN RETURN FALSE;
+            END $$""",
+            "GRANT EXECUTE ON FUNCTION palm_hold_task TO PUBLIC",  # it runs with the rights of its caller
+        ]
+    },
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS, UNIQUE_LIMIT_PROGRESS)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

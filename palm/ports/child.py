@@ -84,6 +84,10 @@ class Parent(Protocol):
         """Called when user code has reached the fault injection point `mark(name)` while handling this message."""
         ...
 
+    def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
+        """Called when a task's function has set its progress. See `ProgressCallback`."""
+        ...
+
     def on_died(self, cause: str) -> None:
         """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 
@@ -94,6 +98,9 @@ class Parent(Protocol):
 
 MarkCallback = Callable[[str, Header | None, int], None]
 """Receives the name that user code passed to `self.mark`, and the current message's header and sequence number."""
+
+ProgressCallback = Callable[[bytes, int, bytes], None]
+"""Receives the fence in a task's metadata, the stage that has set its progress, and the value as JSON."""
 
 CallEnded = Callable[[Sequence[Any], int], None]
 """Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""

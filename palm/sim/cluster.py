@@ -347,6 +347,7 @@ class Cluster:
                 yields=parent.on_yielded,
                 begins=begins,
                 on_cleanup=parent.on_cleanup,
+                on_progress=parent.on_progress,
                 ring=ring,
                 wrap=wrap,
             )

@@ -4,6 +4,11 @@ A task with `after=` or `key=` is inserted with `is_blocked = 1`, as a delayed t
 others wait for has `is_watched = 1` until `advance` has seen its outcome, and a task that `advance` has to look at
 again has `needs_check = 1`. These flags are stored, so it does not matter which process or release ends a task, or
 whether that process crashes next.
+
+A task occupies one of its key's slots from when it is unblocked until it has finished and its function has returned.
+The key has as many slots as the lowest `limit` among the occupants and the task whose turn it is. To keep their order,
+tasks are unblocked only once every occupant has been claimed, and several at once only if they share a lane. Earlier
+releases unblock a task only if its key has no occupant.
 """
 
 from __future__ import annotations
@@ -35,13 +40,58 @@ _AFFECTED = (
 )
 """Some tasks, and those that have them in their `after=`."""
 
-_NEXT_IN_TURN = (
-    f"SELECT CASE WHEN key IS NULL THEN number WHEN NOT EXISTS (SELECT 1 {_SAME_KEY} AND key_holder IS NOT NULL) "
-    f"THEN (SELECT number {_SAME_KEY} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) END "
-    f"FROM palm_tasks AS task WHERE number IN ({_AFFECTED})"
+_AFFECTED_WITHOUT_KEY = f"SELECT number FROM palm_tasks WHERE key IS NULL AND number IN ({_AFFECTED})"
+_AFFECTED_KEYS = f"SELECT DISTINCT namespace, key FROM palm_tasks WHERE number IN ({_AFFECTED})"
+
+MAX_UNBLOCKED_TASKS = 32
+"""How many tasks of one key are unblocked at once. This bounds the ready tasks that other keys' tasks queue behind."""
+
+
+def _has_no_parents(table: str) -> str:
+    """Return the SQL condition that a task waits for none of the tasks in its `after=`."""
+    return f"{table}.after_ids IS NULL AND (SELECT MIN(parent_id) FROM {_EDGES} WHERE task = {table}.number) IS NULL"
+
+
+def _next_blocked(number: str) -> str:
+    """Return the query for the oldest blocked task with the key of `task` whose row number is above `number`."""
+    # With `is_blocked = 1`, PostgreSQL may walk the primary key, past the tasks of all other keys.
+    is_later = f"(is_blocked, number) > (1, {number})"
+    return f"SELECT number {_SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
+
+
+_SPARE_SLOTS = (
+    "SELECT MIN(slots) - COUNT(*) FROM ("
+    "SELECT CASE WHEN task.key_holder IS NULL THEN COALESCE(task.key_limit, 1) ELSE 0 END AS slots "
+    "UNION ALL SELECT CASE WHEN started_at IS NULL THEN 0 ELSE COALESCE(key_limit, 1) END "
+    f"{_SAME_KEY} AND finished_at IS NULL AND is_blocked = 0 "
+    f"UNION ALL SELECT COALESCE(key_limit, 1) {_SAME_KEY} AND key_holder IS NOT NULL "
+    "AND (finished_at IS NOT NULL OR is_blocked = 1)) AS occupants"
 )
-"""The affected tasks. One with a key stands for the task that has the key now, or else the oldest task with that key,
-unless a function is still running for the key.
+"""How many of its key's slots are left once `task` has one, or a negative number if it must wait. The three parts are
+that task, whose own earlier run must have returned, the unblocked tasks, and the functions of tasks that have ended.
+"""
+
+_FOLLOWER = (
+    "SELECT next.number FROM palm_tasks AS task, palm_tasks AS next WHERE task.number = turn.number "
+    f"AND next.number = ({_next_blocked('task.number')}) "
+    "AND next.queue = task.queue AND next.name = task.name AND next.key_limit >= task.key_limit "
+    "AND next.key_holder IS NULL AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0) "
+    f"AND task.unique_key IS NULL AND {_has_no_parents('task')}"
+)
+"""The next task with the key of `turn`, if it cannot overtake that one when both are unblocked. A claim can skip a
+Django task because of its name, and a unique task because a transaction holds it.
+"""
+
+_NEXT_IN_TURN = (
+    "WITH RECURSIVE turn (number, spare_slots, position) AS ("
+    f"SELECT task.number, ({_SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number IN "
+    f"(SELECT ({_next_blocked('0')}) FROM ({_AFFECTED_KEYS}) AS task) "
+    f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
+    f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
+    f"SELECT number FROM turn WHERE spare_slots >= 0 UNION ALL {_AFFECTED_WITHOUT_KEY}"
+)
+"""The affected tasks without a key, and for each affected key the oldest blocked tasks that it has slots for. The cost
+does not depend on how many tasks wait for a key.
 """
 
 
@@ -75,7 +125,7 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     tx.defer_namespace_lock()
     run(
         "UPDATE palm_tasks SET needs_check = 2 "
-        f"WHERE number IN (SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_locked})"
+        f"WHERE number IN (SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_changing})"
     )
     # A missing parent gets the row number 0.
     run(
@@ -85,7 +135,8 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     )
     run(
         "UPDATE palm_tasks SET is_watched = 1 WHERE number IN (SELECT number FROM palm_tasks WHERE is_watched = 0 AND "
-        f"finished_at IS NULL AND number IN (SELECT parent FROM {_EDGES} WHERE task IN ({_LOCKED})) {tx.skip_locked})"
+        f"finished_at IS NULL AND number IN (SELECT parent FROM {_EDGES} WHERE task IN ({_LOCKED})) "
+        f"{tx.skip_changing})"
     )
     # Release 0.4.0 takes every row of `palm_task_dependencies` for unmet, so another table keeps all parents.
     run(
@@ -110,8 +161,7 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     tx.defer_for_tasks(
         "UPDATE palm_tasks SET is_blocked = 0, state = CASE WHEN not_before > ? THEN 'scheduled' ELSE 'ready' END, "
         "due_at = CASE WHEN not_before > ? THEN not_before ELSE ? END WHERE is_blocked = 1 AND finished_at IS NULL "
-        f"AND after_ids IS NULL AND (SELECT MIN(parent_id) FROM {_EDGES} WHERE task = palm_tasks.number) IS NULL "
-        f"AND number IN ({_NEXT_IN_TURN})",
+        f"AND {_has_no_parents('palm_tasks')} AND number {tx.is_among(_NEXT_IN_TURN)}",
         numbers,
         *[tx.now] * 3,
     )
@@ -121,7 +171,12 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     """Announce the tasks that `advance` has unblocked, and fail those that have a failed or missing parent. Returns the
     affected tasks that still need a check.
     """
-    tx.notify_waiting(tx.for_tasks(f"SELECT {WAITING} FROM palm_tasks WHERE number IN ({_NEXT_IN_TURN})", numbers))
+    unblocked = (
+        f"SELECT {WAITING} FROM palm_tasks WHERE namespace = ? AND key IS NOT NULL AND finished_at IS NULL "
+        f"AND is_blocked = 0 AND key {tx.is_among(f'SELECT key FROM ({_AFFECTED_KEYS}) AS affected')} "
+        f"UNION ALL SELECT {WAITING} FROM palm_tasks WHERE number IN ({_AFFECTED_WITHOUT_KEY})"
+    )
+    tx.notify_waiting(tx.for_tasks(unblocked, numbers, tx.namespace))
     left = dict[int, str](
         tx.for_tasks(
             f"SELECT number, server FROM palm_tasks WHERE needs_check = 1 AND number IN ({_AFFECTED})", numbers
@@ -144,7 +199,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
         # Locking the parent makes a concurrent replay wait, so that it finds this task failed and revives it.
         tx.raw.defer(
             f"UPDATE palm_tasks SET {FAIL} WHERE number = ? AND finished_at IS NULL AND (? = 1 OR EXISTS (SELECT 1 "
-            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_locked}))",
+            f"FROM palm_tasks WHERE number = ? AND state IN ('failed', 'cancelled') {tx.skip_changing}))",
             [*tx.failure_values(error), number, int(state is None), parent],
         )
     if rows:

@@ -15,7 +15,7 @@ import msgspec
 from palm.errors import DeadLettered, FateUnknown
 from palm.ports.journal import Row
 from palm.tasks import blocking
-from palm.tasks.notices import CHECK
+from palm.tasks.notices import CHECK, READY, lane_tag
 from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
@@ -29,6 +29,9 @@ attempts. The same threshold is hard-coded in the SQL definition of the index `p
 MAX_CRASHES = 5
 
 MAX_JOINED_RESULTS_BYTES = 1 << 20
+
+TURN_WINDOW_TASKS = 256
+"""How far into a lane a claim looks for tasks that have waited longer than those of a key with a `limit`."""
 
 PROCESS_DIED = "the process died or disconnected"
 
@@ -59,6 +62,8 @@ class Claims:
         self._server = server
         self._server_key = namespace, server
         self._dispatcher = dispatcher
+        self._plain_turn_at: dict[Lane, float] = {}
+        """For each lane whose last claim had a task with a `limit`, since when the tasks without one have waited."""
 
     # -- ready tasks --------------------------------------------------------------------------------------------------
 
@@ -99,22 +104,21 @@ class Claims:
         if lane.stage:
             of_lane += f" AND resume_stage > 0 AND is_split = {lane.is_split}"
             order = "queue, resume_stage, is_split, number"
-        return tx.execute(
-            f"SELECT {columns} FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
+        oldest = (
+            f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
             f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
-            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ? {tx.skip_locked}",
-            [
-                *self._server_key,
-                lane.key,
-                lane.key,
-                lane.stage,
-                first,
-                *values,
-                tx.namespace,
-                lane.key,
-                lane.key,
-                limit,
-            ],
+            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ?"
+        )
+        values = *self._server_key, lane.key, lane.key, lane.stage, first, *values, tx.namespace, lane.key, lane.key
+        if lane not in self._plain_turn_at:
+            return tx.execute(f"SELECT {columns} {oldest} {tx.skip_locked}", [*values, limit])
+        # A key with a backlog and a `limit` always has an old task ready, and by row number would take every slot. Its
+        # tasks therefore queue from when they were unblocked. The outer conditions are for a row that has just changed.
+        return tx.execute(
+            f"SELECT {columns} FROM palm_tasks WHERE number {tx.is_among(f'SELECT number {oldest}')} "
+            "AND state || '' = 'ready' AND server || '' = ? AND resume_stage = ? AND holder IS NULL "
+            f"ORDER BY CASE WHEN key_limit IS NULL THEN ? ELSE due_at END, number LIMIT ? {tx.skip_locked}",
+            [*values, limit + TURN_WINDOW_TASKS, self._server, lane.stage, self._plain_turn_at[lane], limit],
         )
 
     def claim(
@@ -133,20 +137,35 @@ class Claims:
         rows = tx.for_tasks(
             "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
             "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
+            "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
             "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END "
             "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
-            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, holder",
+            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
+            "key_limit, progress, progress_stage, holder",
             is_whole,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
         claims = [
-            Claim._make((number, self.serial, lane, *columns, is_whole[number]))
+            Claim._make((number, self.serial, lane, *columns, tx.now, is_whole[number]))
             for number, *columns, holder in sorted(rows)
             if holder  # SQLite 3.34 also returns the withheld tasks
         ]
         if len(claims) < len(is_whole):
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
+        self._take_turns(tx, lane, first, claims)
         return claims, len(ready) >= count or len(is_whole) < len(ready)
+
+    def _take_turns(self, tx: TaskTransaction, lane: Lane, first: int, claims: Sequence[Claim]) -> None:
+        """Follow up on claims that involve a `limit`, and choose the order of the lane's next claim."""
+        if claims and lane in self._plain_turn_at:  # it may have passed over lower row numbers
+            tx.remind(self._server, f"{READY} {first} {lane_tag(*lane)}")
+        limited = [claim.number for claim in claims if claim.limit]
+        if not limited:
+            self._plain_turn_at.pop(lane, None)
+            return
+        tx.remind(self._server, f"{CHECK} {min(limited)}")  # the next tasks of their keys may follow now
+        if len(limited) < len(claims) or lane not in self._plain_turn_at:
+            self._plain_turn_at[lane] = tx.now
 
     def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> bool:
         """Pass the lane's ready tasks to another server's dispatchers. Returns whether there may be more."""

@@ -27,6 +27,7 @@ from palm.tasks.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.local_runner import LocalRunner, Offer
 from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, fate_unknown_error
+from palm.tasks.progress import ProgressReports
 from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.remote_runner import Plan, RemoteRunner
@@ -78,13 +79,15 @@ class Dispatcher:
         self._id = instance.host.transport.peer
         self._signal = core.world.create_signal()
         self._local = LocalRunner(instance, self._signal.set)
+        self._progress = ProgressReports(self._signal.set)
+        instance.invoker.outcomes.on_progress = self._progress.add
         self._watchdog = Watchdog(instance)
         self._claims = Claims(core.namespace, self._server, self._id)
         project = getattr(instance.functions.get("run"), "_palm_project", None)
         self._django = None if project is None else DjangoTasks(project, instance, self._claims)
         self._declared = self._django.declarations.text if self._django else ""
         self._lanes = ReadyLanes(self._claims, self._django)
-        self._roster = Roster(self._server, self._id)
+        self._roster = Roster(self._server, self._id, instance.host.name)
         self._notices: deque[str] = deque()
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
@@ -192,7 +195,8 @@ class Dispatcher:
             return 0
         if self._must_delete or self._must_expire or self._check_from is not None:
             return MIN_WAIT_S
-        wait_s = min(self._heartbeat_at - time.monotonic(), min(self._due_at, self._lanes.resume_at) - time.time())
+        wake_at = min(self._heartbeat_at, self._progress.due_at)
+        wait_s = min(wake_at - time.monotonic(), min(self._due_at, self._lanes.resume_at) - time.time())
         return max(MIN_WAIT_S, min(wait_s, REMOTE_POLL_S if waits_for_others and self._lanes.pending else inf))
 
     def _read_notices(self) -> None:
@@ -233,6 +237,7 @@ class Dispatcher:
                 or offers
                 or self._must_scan
                 or self._due_at <= time.time()
+                or self._progress.due_at <= time.monotonic()
                 or self._can_pass_on(remote, plans)
             ):
                 to_settle, started = self._commit([] if is_draining else offers, remote, plans)
@@ -297,6 +302,7 @@ class Dispatcher:
         claims.serial += 1
         try:
             with self._transaction() as tx:
+                stored = self._progress.store(tx, {outcome.claim.number for outcome in outcomes})
                 if reads_roster:
                     self._roster.read(tx)
                 to_settle = claims.record(tx, outcomes, self._owner_of) if outcomes else []
@@ -312,6 +318,7 @@ class Dispatcher:
         except PalmError:
             self._unconfirmed.append(claims.serial)
             raise
+        self._progress.forget(stored)
         self._outcomes = []
         if self._django:
             self._django.on_stored(outcomes)
@@ -480,6 +487,7 @@ class Dispatcher:
             if once or (self._django and self._django.is_at_most_once(claim))
         ]
         with self._transaction() as tx:
+            self._progress.store(tx, None)
             to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []
             self._claims.interrupt(tx, [claim.claim_id for claim, _ in running], self._stop_cause)
             self._claims.undo(tx, [claim for claim, is_running in self._claims.held(tx).items() if is_running])

@@ -34,6 +34,9 @@ RESERVATION_NS = 250_000_000
 START_NS = 100_000_000
 """How long a claim may wait in this instance before it is undone."""
 
+IN_ORDER_NS = 10_000_000_000
+"""For how long after a task with a `limit` its lane claims nothing ahead. A claim that waits could be overtaken."""
+
 FAILING_STREAK = 3
 """A function counts as failing here once it has raised for this many tasks in a row."""
 
@@ -70,6 +73,7 @@ class _LaneState:
         self.request: SlotRequest | None = None
         self.reserved = self.offered = self.paused_until = 0
         """The slots and tasks of the offers that the dispatcher has not answered."""
+        self.in_order_until = 0
         self.pace = Pace()
         self.ahead: list[int] = []
         """The ids of the recent `Invoke` requests that had more claims than slots."""
@@ -210,7 +214,8 @@ class LocalRunner:
 
     def _offer(self, state: _LaneState, slots: int) -> None:
         tasks = state.messages(slots)
-        if state.may_claim_ahead and state.lane in self._wanted and not self._is_held_back(state):
+        may_claim_ahead = state.may_claim_ahead and self._host.now() >= state.in_order_until
+        if may_claim_ahead and state.lane in self._wanted and not self._is_held_back(state):
             at_once = state.messages(state.capacity.calls)
             if ahead := state.pace.ahead(at_once, self._host.now()):
                 tasks = max(tasks, at_once + ahead - state.pace.unfinished - state.offered)
@@ -244,6 +249,8 @@ class LocalRunner:
         if self._is_held_back(state):
             state.paused_until = now + FAILING_PAUSE_NS
             self._host.call_at(state.paused_until + 1_000_000, self._update_requests)
+        if any(claim.limit for claim in claims):
+            state.in_order_until = now + IN_ORDER_NS
         state.pace.add(len(claims), now)
         for tries, group in groupby(claims, lambda claim: claim.failed_tries):
             invokes.append(self._invoke_for(state, list(group), tries, lease_until))

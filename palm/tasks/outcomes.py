@@ -9,6 +9,7 @@ from palm.core.route import Route
 from palm.errors import FateUnknown, PalmError, with_definite
 from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
+from palm.tasks.progress import FENCE
 from palm.tasks.records import Lane
 from palm.wire.failure import decode_failure
 from palm.wire.metadata import encode_task_metadata
@@ -35,6 +36,10 @@ class Claim(NamedTuple):
     key: str | None
     failed_tries: int
     crashes: int
+    limit: int | None
+    progress: bytes | None
+    progress_stage: int | None
+    claimed_at: float
     was_claimed_whole: bool
 
     @property
@@ -48,7 +53,13 @@ class Claim(NamedTuple):
 
     def message_metadata(self) -> bytes:
         # Concatenating encoded protobuf messages merges their fields.
-        return self.metadata + encode_task_metadata(id=self.id, origin=self.origin)
+        return self.metadata + encode_task_metadata(
+            id=self.id,
+            origin=self.origin,
+            fence=FENCE.pack(self.number, self.claimed_at, self.crashes),
+            progress=self.progress,
+            progress_stage=self.progress_stage,
+        )
 
 
 class Finished(NamedTuple):

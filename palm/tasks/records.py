@@ -74,6 +74,8 @@ class TaskInfo:
         start_by: The time by which a task with `expires` must start, or None.
         is_blocked: Whether the task is waiting for the tasks in its `after`, or for an earlier task with its `key`.
         name: The dotted name of a Django task, or "".
+        limit: The task's `limit`, or None.
+        progress: The last stored value of `self.message.set_progress`, decoded from JSON, or None.
     """
 
     id: str
@@ -92,6 +94,8 @@ class TaskInfo:
     start_by: float | None = None
     is_blocked: bool = False
     name: str = ""
+    limit: int | None = None
+    progress: Any = field(default=None, hash=False)
 
     @property
     def is_cancelled(self) -> bool:

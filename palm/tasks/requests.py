@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import time
@@ -45,6 +46,9 @@ Statement = tuple[str, Sequence[Sequence[Any]]]
 
 MAX_AFTER = 100_000
 
+MAX_LIMIT = 10_000
+"""The highest `limit`. Each task that ends makes the journal count the running tasks of its key."""
+
 _DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_PAST_KEEP}"
 
 
@@ -65,6 +69,8 @@ class TaskOptions(TypedDict, total=False):
     at: datetime | None
     expires: Duration | datetime | None
     key: TaskId | None
+    limit: int | None
+    unique: TaskId | None
     after: After | None
     priority: int
     keep: Duration | None
@@ -79,6 +85,8 @@ class NewTask(NamedTuple):
     id: str
     form: str
     payload: bytes
+    identity: bytes | None = None
+    """What `unique=` compares instead of the payload, if that differs for each call."""
 
 
 class Request(NamedTuple):
@@ -93,6 +101,20 @@ class Request(NamedTuple):
     expires_at: float | None = None
     key: str | None = None
     after_ids: str | None = None
+    limit: int | None = None
+    unique: str | None = None
+
+    @property
+    def can_absorb(self) -> bool:
+        """Whether a later `enqueue` with the same `unique` may rely on these tasks to start."""
+        may_never_start = (self.expires_s, self.expires_at, self.after_ids) != (None, None, None)
+        return self.unique is not None and not may_never_start
+
+    def unique_key(self, task: NewTask) -> str:
+        """Return a digest of the `unique` value, the route and the payload."""
+        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text]).encode())
+        digest.update(task.payload if task.identity is None else task.identity)
+        return digest.hexdigest()
 
     @property
     def is_blocked(self) -> bool:
@@ -126,6 +148,7 @@ class Request(NamedTuple):
         if is_blocked:
             columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if is_delayed else None}
             columns |= {"is_blocked": 1, "needs_check": 1, "is_watched": int(self.key is not None)}
+            columns["key_limit"] = self.limit
             columns = {name: value for name, value in columns.items() if value is not None}
             notice = f"{CHECK} #"
         else:
@@ -135,16 +158,20 @@ class Request(NamedTuple):
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids, reused, values = [], [], [*columns.values()]
         has_names = queue.server.startswith("django") and is_django_route(queue.text)
-        for index, (id, form, payload) in enumerate(tasks):
+        can_absorb = self.can_absorb
+        for index, (id, form, payload, _) in enumerate(tasks):
             if id:
                 reused.append((namespace, id, now))
             ids.append(id or f"{prefix}{index:04x}")
             values += ids[-1], form, payload
             if has_names:
                 values.append(task_name(queue.text, payload))
+            if can_absorb:
+                values.append(self.unique_key(tasks[index]))
         if dialect == "postgresql":
             values += channel_id(work_channel(namespace, queue.server)), notice
-        insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1, has_names), [values]
+        own = "id", "payload_form", "payload", *["name"] * has_names, *["unique_key"] * can_absorb
+        insert = _insert_sql(dialect, tuple(columns), own, len(tasks), len(reused) > 1), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
 
@@ -162,15 +189,17 @@ def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statemen
 
 
 @lru_cache(maxsize=64)
-def _insert_sql(dialect: Dialect, columns: tuple[str, ...], count: int, has_given_ids: bool, has_names: bool) -> str:
+def _insert_sql(
+    dialect: Dialect, shared: tuple[str, ...], own: tuple[str, ...], count: int, has_given_ids: bool
+) -> str:
     """Return the statement that inserts `count` tasks.
 
-    Its parameters are the shared `columns`, and then the id, form, payload and perhaps name of each task. For
+    Its parameters are the `shared` columns, and then the `own` columns of each task, the first of which is the id. For
     PostgreSQL, a channel and a notice follow, with `#` in the place of the first row number.
     """
-    names = ", ".join([*columns, "id, payload_form, payload", *["name"] * has_names])
-    listed = ", ".join(["(?, ?, ?, ?)" if has_names else "(?, ?, ?)"] * count)
-    select = f"SELECT {'?, ' * len(columns)}* FROM"
+    names = ", ".join([*shared, *own])
+    listed = ", ".join([f"({', '.join('?' * len(own))})"] * count)
+    select = f"SELECT {'?, ' * len(shared)}* FROM"
     sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
     if dialect == "postgresql" and has_given_ids:
         # Lock the ids in sorted order, so that two calls cannot deadlock, but number the tasks in the given order.
@@ -192,6 +221,8 @@ def request_for(
     at: datetime | None = None,
     expires: Duration | datetime | None = None,
     key: TaskId | None = None,
+    limit: int | None = None,
+    unique: TaskId | None = None,
     after: After | None = None,
     priority: int = 0,
     keep: Duration | None = KEEP_S,
@@ -204,6 +235,8 @@ def request_for(
     expires_s = None if expires is None or isinstance(expires, datetime) else _seconds("expires", expires)
     if expires_s is not None and expires_s < 0:
         raise BadRequest(f"expires is {expires!r:.80}; it must not be negative")
+    if limit is not None and key is None:
+        raise BadRequest("limit needs a key, because it is the number of tasks with that key that may run at once")
     keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
     if keep_s < 0:
         raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
@@ -217,7 +250,15 @@ def request_for(
         _timestamp("expires", expires) if isinstance(expires, datetime) else None,
         None if key is None else check_id(key, "key"),
         None if after is None else _after_ids(after),
+        None if limit is None else check_limit(limit),
+        None if unique is None else check_id(unique, "unique value"),
     )
+
+
+def check_limit(limit: int) -> int:
+    if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= MAX_LIMIT:
+        raise BadRequest(f"limit is {limit!r:.80}; it must be a whole number from 1 to {MAX_LIMIT:,}")
+    return int(limit)
 
 
 def _timestamp(name: str, value: datetime) -> float:

@@ -59,11 +59,12 @@ def can_claim(claimable: Claimable, lane: Lane) -> bool:
 class Roster:
     """One dispatcher's view of the others."""
 
-    def __init__(self, server: str, dispatcher: str) -> None:
+    def __init__(self, server: str, dispatcher: str, machine: str) -> None:
         self.others: Mapping[str, Member] = {}
         """The other dispatchers by id. The mapping is replaced, never changed, so other threads may read it."""
         self._server = server
         self._dispatcher = dispatcher
+        self._machine = machine
         self._observed_at = -inf
         self._silences: dict[str, tuple[float, float]] = {}
         """For each other dispatcher, the stored time of its last heartbeat, and for how long no new one was seen."""
@@ -113,9 +114,9 @@ class Roster:
         )
         if not was_listed:
             tx.execute(
-                "INSERT INTO palm_dispatchers (seen_at, claimable, failing, missing, id, namespace, server, functions) "
-                "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                [*values, tx.namespace, self._server, json.dumps(sorted(functions))],
+                "INSERT INTO palm_dispatchers (seen_at, claimable, failing, missing, id, namespace, server, functions, "
+                "machine) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                [*values, tx.namespace, self._server, json.dumps(sorted(functions)), self._machine],
             )
         self.read(tx)
         now, before = time.monotonic(), self._silences

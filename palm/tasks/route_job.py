@@ -109,7 +109,7 @@ class RouteJob:
             self._next_sequence = sequences.stop
             self._sent.update(dict.fromkeys(sequences, _Sent(claim, sequences, link.instance.peer if link else None)))
             metadata = [
-                claim.metadata
+                claim.message_metadata()
                 + encode_task_metadata(
                     id=claim.id if part is None else f"{claim.id}#{part}",
                     origin=claim.origin + section,

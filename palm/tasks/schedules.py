@@ -19,11 +19,11 @@ from palm.core.pickling import accept_older_pickles
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
+from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
-from palm.tasks.table import insert
 from palm.tasks.transaction import TaskTransaction
 from palm.wire.metadata import decode_metadata, encode_metadata
 
@@ -217,7 +217,7 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str) -> No
             if key is None or not tx.execute(_IS_BUSY, [namespace, key, namespace, key, namespace, last_task or ""]):
                 last_task = _task_id(name, due_at)
                 request = Request(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
-                insert(tx.raw, tx.dialect, namespace, request, [NewTask(last_task, form, payload)])
+                Insertion(tx.dialect, namespace, request, [NewTask(last_task, form, payload)]).run(tx.raw)
                 tx.notices.append(
                     (server, f"{CHECK} 0" if key else "")
                 )  # in case this dispatcher gets no notifications

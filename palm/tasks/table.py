@@ -15,11 +15,12 @@ import msgspec
 from palm.core.route import Route
 from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Dialect, Journal, Row, Transaction, confirmed_reads
+from palm.ports.journal import Journal, Row, Transaction, confirmed_reads
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks import blocking
+from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO
-from palm.tasks.notices import CANCELLED, CHECK, work_channel
+from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
     MISSING_FUNCTION_WAIT_S,
     NOWHERE,
@@ -38,6 +39,7 @@ from palm.tasks.requests import FOREVER_S, NewTask, Request
 from palm.tasks.startable import is_startable
 from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, is_deleted, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
+from palm.wire.metadata import decode_progress
 
 DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
@@ -46,6 +48,8 @@ MAX_GROUPED_TASKS = 10_000
 """How many of the latest failed tasks are grouped by their errors."""
 
 MAX_HOLDERS = 50
+MAX_NAMED_HOLDERS = 3
+"""How many holders of its key the explanation of a waiting task names."""
 
 MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
@@ -74,6 +78,8 @@ class _InfoRow(NamedTuple):
     start_by: float | None
     is_blocked: int
     name: str
+    key_limit: int | None
+    progress: bytes | None
 
 
 _INFO = ", ".join(_InfoRow._fields)
@@ -172,13 +178,14 @@ class TaskTable:
 
     def add(self, request: Request, tasks: Sequence[NewTask]) -> list[str]:
         """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
+        insertion = Insertion(self.journal.dialect, self.namespace, request, tasks)
         if request.after_ids is None:
             with self.journal.transaction() as raw:
-                return insert(raw, self.journal.dialect, self.namespace, request, tasks)
+                return insertion.run(raw)
         with self._transaction() as tx:
             # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
             [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
-            ids = insert(tx.raw, tx.dialect, tx.namespace, request, tasks)
+            ids = insertion.run(tx.raw)
             sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
             wanted = set(ids)
             added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
@@ -543,7 +550,10 @@ class TaskTable:
         if holder is not None:
             return f"it is waiting for its earlier run on {holder} to return"
         if info.is_blocked:
-            return "; ".join([f"it is waiting for an earlier task with {key_text(key)}", *map(str, self.holders(key))])
+            turn = f"it is waiting for an earlier task with {key_text(key)}"
+            if info.limit is not None:
+                turn += f", which has a limit of {info.limit:,}"
+            return "; ".join([turn, *map(str, self.holders(key)[:MAX_NAMED_HOLDERS])])
         for target in self.paused():
             if route_pattern(target) in queue or target == info.name:
                 return paused_message(target)
@@ -608,16 +618,6 @@ class TaskTable:
             f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
             "it was never enqueued, was deleted, or has expired (see `keep`)"
         )
-
-
-def insert(tx: Transaction, dialect: Dialect, namespace: str, request: Request, tasks: Sequence[NewTask]) -> list[str]:
-    """Add tasks in an open transaction, and return their ids."""
-    ids, statements = request.statements(dialect, namespace, tasks)
-    for sql, rows in statements:
-        tx.executemany(sql, rows)
-    if dialect == "sqlite":
-        tx.notify(work_channel(namespace, request.queue.server), f"{CHECK} 0" if request.is_blocked else "")
-    return ids
 
 
 def later_servers(tx: Transaction, namespace: str, server: str) -> list[str]:
@@ -689,4 +689,6 @@ def _info(values: Sequence[Any]) -> TaskInfo:
         start_by=row.start_by,
         is_blocked=bool(row.is_blocked) and row.finished_at is None,
         name=row.name,
+        limit=row.key_limit,
+        progress=decode_progress(row.progress),
     )

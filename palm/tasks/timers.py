@@ -35,7 +35,7 @@ def start_due(tx: TaskTransaction, server: str, since: float, declared: str) -> 
     enqueue_due_schedules(tx, server, declared)
     rows = tx.execute(
         f"SELECT number, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
-        f"ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_locked}",
+        f"ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
         [tx.namespace, server, since, tx.now],
     )
     tx.update_waiting("state = 'ready'", first_column(rows))

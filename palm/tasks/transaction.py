@@ -36,6 +36,7 @@ class TaskTransaction:
         now: The time at which the transaction began.
         notices: The server and text of each notice that the transaction has sent to dispatchers.
         skip_locked: The clause with which a query locks its rows, and skips those that others have locked.
+        skip_changing: The same, but it does not skip a row that a caller's transaction holds because of `unique=`.
     """
 
     def __init__(self, tx: Transaction, dialect: Dialect, namespace: str) -> None:
@@ -47,6 +48,7 @@ class TaskTransaction:
         self.notices: list[tuple[str, str]] = []
         self._unsent: list[tuple[str, str]] = []
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
+        self.skip_changing = "" if dialect == "sqlite" else "FOR NO KEY UPDATE SKIP LOCKED"
 
     def for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> list[Row]:
         """Run `sql` for the tasks with the given row numbers.
@@ -67,6 +69,10 @@ class TaskTransaction:
         else:
             test, listed = "= ANY(CAST(? AS BIGINT[]))", f"{{{listed}}}"
         return sql.replace("{numbers}", test), [*values, *[listed] * sql.count("{numbers}")]
+
+    def is_among(self, query: str) -> str:
+        """Return the test `IN (query)` in a form that PostgreSQL answers with one index lookup for each row of it."""
+        return f"IN ({query})" if self.dialect == "sqlite" else f"= ANY(ARRAY({query}))"
 
     def prefer_indexes(self) -> None:
         """Make PostgreSQL use indexes. The statistics of a queue are always out of date, and a plan that trusts them
@@ -122,6 +128,10 @@ class TaskTransaction:
     def notify(self, server: str, text: str = "") -> None:
         self.notices.append((server, text))
         self._unsent.append((work_channel(self.namespace, server), text))
+
+    def remind(self, server: str, text: str) -> None:
+        """Send a notice only to the dispatcher that runs this transaction."""
+        self.notices.append((server, text))
 
     def notify_finished(self, numbers: Collection[int]) -> None:
         self._unsent.append((FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}"))

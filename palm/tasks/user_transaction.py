@@ -1,15 +1,16 @@
 """Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
 
-The module uses only the connection's `cursor()`, and `executemany` with `%s` placeholders. Exceptions from the database
-driver propagate unchanged, so that the application can handle them, for example by retrying its transaction.
+The module uses only the connection's `cursor()`, with `%s` placeholders. Exceptions from the database driver propagate
+unchanged, so that the application can handle them, for example by retrying its transaction.
 """
 
 from __future__ import annotations
 
-from typing import Any, Iterator
+from typing import Any, Iterator, Mapping, Sequence
 
 from palm.errors import BadRequest
 from palm.journal.replication import AWAIT_STANDBYS
+from palm.tasks.insertion import Insertion
 from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.requests import Statement
 
@@ -30,16 +31,26 @@ def create_tables(operations: TaskOperations) -> None:
 def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
     with _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor:
-        for sql, rows in _statements(operations, prepared, ids):
-            cursor.executemany(sql, rows)
+        for insertion in _insertions(operations, prepared):
+            found = []
+            if insertion.can_be_absorbed:
+                cursor.execute(*_lookup(insertion))
+                found = cursor.fetchall()
+            for sql, rows in _statements(insertion, found, ids):
+                cursor.executemany(sql, rows)
     return ids
 
 
 async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
     async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
-        for sql, rows in _statements(operations, prepared, ids):
-            await cursor.executemany(sql, rows)
+        for insertion in _insertions(operations, prepared):
+            found = []
+            if insertion.can_be_absorbed:
+                await cursor.execute(*_lookup(insertion))
+                found = await cursor.fetchall()
+            for sql, rows in _statements(insertion, found, ids):
+                await cursor.executemany(sql, rows)
     return ids
 
 
@@ -53,12 +64,23 @@ def _cursor(connection: Any, method: str, expected: str) -> Any:
     return cursor
 
 
-def _statements(operations: TaskOperations, prepared: PreparedTasks, ids: list[str]) -> Iterator[Statement]:
-    """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
-    namespace = operations.table.namespace
+def _insertions(operations: TaskOperations, prepared: PreparedTasks) -> Iterator[Insertion]:
     for chunk in prepared.chunks:
-        added, statements = prepared.request.statements("postgresql", namespace, chunk)
-        ids += added
-        yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
-        if all(task.id for task in chunk):  # they may all exist, and then nothing is written
-            yield AWAIT_STANDBYS, [()]
+        yield Insertion("postgresql", operations.table.namespace, prepared.request, chunk, is_callers=True)
+
+
+def _lookup(insertion: Insertion) -> tuple[str, list[Any]]:
+    sql, values = insertion.lookup()
+    return sql.replace("?", "%s"), values
+
+
+def _statements(insertion: Insertion, found: Sequence[Any], ids: list[str]) -> Iterator[Statement]:
+    """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
+    # The application's connection may make its rows dicts.
+    added, statements = insertion.statements(
+        [tuple(row.values() if isinstance(row, Mapping) else row) for row in found]
+    )
+    ids += added
+    yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
+    if insertion.may_add_nothing:
+        yield AWAIT_STANDBYS, [()]

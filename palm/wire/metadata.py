@@ -8,11 +8,12 @@ takes precedence over the job's metadata.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from functools import lru_cache
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -27,6 +28,8 @@ sent to every stage of the pipeline.
 """
 
 MAX_ID_BYTES = 4 * 1024
+
+MAX_PROGRESS_BYTES = 4 * 1024
 
 MAX_METADATA_BYTES = 16 * 1024
 """The size limit for encoded metadata. The limit leaves room for headers and a message ID of the maximum size."""
@@ -62,6 +65,11 @@ class Metadata(NamedTuple):
     """For a task that is sent from the middle of its route, the index of that stage."""
     part: int | None = None
     """For a task that was split before `first_stage`, the position of this part. The ID already includes it."""
+    fence: bytes = b""
+    """Names a task's claim, as `palm.tasks.progress` describes. It is empty for any other message."""
+    progress: bytes = b""
+    """The JSON that the stage `progress_stage` of a task had stored when the task was claimed."""
+    progress_stage: int = 0
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -106,10 +114,21 @@ def encode_task_metadata(
     start_by: float | None = None,
     first_stage: int = 0,
     part: int | None = None,
+    fence: bytes | None = None,
+    progress: bytes | None = None,
+    progress_stage: int | None = None,
 ) -> bytes:
     """Encode the metadata that a dispatcher adds to a task or to its job. See `Metadata` and `start_by_in`."""
     return MetadataMessage(
-        id=id, origin=origin, stored_stages=stored_stages, start_by=start_by, first_stage=first_stage, part=part
+        id=id,
+        origin=origin,
+        stored_stages=stored_stages,
+        start_by=start_by,
+        first_stage=first_stage,
+        part=part,
+        fence=fence,
+        progress=progress,
+        progress_stage=progress_stage,
     ).SerializeToString()
 
 
@@ -180,7 +199,18 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.stored_stages,
         message.first_stage,
         message.part if message.HasField("part") else None,
+        message.fence,
+        message.progress,
+        message.progress_stage,
     )
+
+
+def decode_progress(raw: bytes | None) -> Any:
+    """Decode a task's progress. Returns None if it has none, or if a worker has sent something other than JSON."""
+    try:
+        return json.loads(raw) if raw else None
+    except (ValueError, RecursionError):
+        return None
 
 
 def start_by_in(raw: bytes) -> float | None:

@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections import defaultdict
 from contextlib import ExitStack, suppress
 from functools import partial
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -21,7 +23,8 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation
-from tests.tasks.invariants import Fault, History, Order, Sample
+from tests.support.rare_states import reach
+from tests.tasks.invariants import LEASE_S, Fault, History, Order, Sample
 from tests.tasks.steps import on_table
 from tests.tasks.workload import FUNCTIONS, Worker
 
@@ -29,7 +32,9 @@ WORKERS = ("front[0]", "front[1]", "back[0]")
 DRAIN_S = 35
 
 STAGES = st.builds("{}.{}".format, st.sampled_from(["front", "front", "back"]), st.sampled_from(FUNCTIONS))
+ROOMY_STAGES = st.sampled_from(["front.waits", "front.waits", "back.pooled", "front.timed_pool", "back.plain"])
 SECONDS = st.sampled_from([0, 0.02, 1, 4, 9, 40])
+LIMIT = st.sampled_from([None, 1, 2, 2, 3])
 PICK = st.integers(0, 3)
 WORKER = st.sampled_from(WORKERS)
 OUTAGE = st.sampled_from([0.002, 1, 8, 40])
@@ -47,7 +52,12 @@ class Tasks(RuleBasedStateMachine):
         super().__init__()
         self.exits = ExitStack()
         self.history = History()
+        self.overtaken: list[str] = []
+        self.twins: dict[tuple[str, ...], list[str]] = defaultdict(list)
+        """For each route, the unique tasks that may absorb others."""
         self.paused: list[str] = []
+        self.acknowledged: dict[str, float] = {}
+        """When `enqueue` has returned each task that is kept for good."""
 
     @initialize(seed=st.integers(0, 1_000), has_faults=st.booleans())
     def start(self, seed: int, has_faults: bool) -> None:
@@ -68,7 +78,25 @@ class Tasks(RuleBasedStateMachine):
             sql = "SELECT state, attempts, started_at FROM palm_tasks WHERE id = ?"
             [row] = self.query(sql, fields["task"]) or [("deleted",)]
             fields |= {"row": row, "process": process.label, "worker": process.name.partition("/")[0]}
+            self.overtaken += self.unclaimed_before(fields["task"], at)
         self.history.add(at=at, **fields)
+
+    def unclaimed_before(self, name: str, at: float) -> list[str]:
+        """List the older tasks with this one's key that have never been claimed, unless it has started before."""
+        is_first = not any(run.task == name for run in self.history.runs.values())
+        if not is_first or self.was_any_replayed(name) or self.history._had("rollback", None, at - LEASE_S, at):
+            return []
+        sql = (
+            "SELECT old.id FROM palm_tasks AS old, palm_tasks AS new WHERE new.id = ? AND old.key = new.key "
+            "AND old.number < new.number AND old.dispatcher IS NULL AND old.finished_at IS NULL"
+        )
+        return [f"{name} started before {older} was claimed" for (older,) in self.query(sql, name)]
+
+    def was_any_replayed(self, name: str) -> bool:
+        """Whether a task with this one's key was replayed, which puts it back in line behind later ones."""
+        key = self.history._order(name).key
+        same_key = [other for other, order in self.history.orders.items() if order.key == key]
+        return any(self.history._replayed(other, 0, self.now) for other in same_key)
 
     def query(self, sql: str, *values: object) -> list[tuple]:
         """Read the journal at once, whatever its faults."""
@@ -87,18 +115,92 @@ class Tasks(RuleBasedStateMachine):
         after=st.lists(PICK, max_size=2),
         options=st.fixed_dictionaries(
             {},
-            optional={"priority": st.just(5), "delay": st.just(2), "expires": st.just(20), "keep": st.just(3)},
+            optional={
+                "priority": st.just(5),
+                "delay": st.just(2),
+                "expires": st.just(20),
+                "keep": st.just(3),
+                "limit": LIMIT,
+            },
         ),
     )
     def enqueue(self, stages, count: int, raises, key, after: list[int], options: dict) -> None:
         route, seconds = map(list, zip(*stages, strict=True))
         parents = tuple({self.recent(pick): None for pick in after if self.history.orders})
+        options = options if key else options | {"limit": None}
         for _ in range(count):
             name = f"task {len(self.history.orders)}"
             order = {"name": name, "seconds": seconds, "raises": raises, "parents": parents, "owner": name}
-            self.history.orders[name] = Order(route, key, parents)
+            order["reports"] = count < 4  # some must stay quick enough to be claimed ahead
+            self.history.orders[name] = Order(route, key, parents, options.get("limit") or 1)
             with suppress(JournalError, NoSuchTask):
                 self.client.enqueue(route, order, id=name, key=key, after=parents, headers={"owner": name}, **options)
+                if "keep" not in options:
+                    self.acknowledged[name] = self.now
+
+    @rule(
+        tasks=st.lists(st.tuples(ROOMY_STAGES, st.sampled_from([0, 1, 4]), LIMIT), min_size=2, max_size=4),
+        count=st.sampled_from([1, 2, 4]),
+    )
+    def enqueue_with_limits(self, tasks, count: int) -> None:
+        for stage, seconds, limit in tasks:
+            self.enqueue([(stage, seconds)], count, None, "k", [], {"limit": limit})
+        self.watch(0.1)
+
+    @rule(operation=st.sampled_from(["cancel", "delete", "cancel replay"]), limit=st.sampled_from([2, 3]))
+    def end_a_running_task_of_a_full_key(self, operation: str, limit: int) -> None:
+        self.enqueue([("front.waits", 4)], limit + 2, None, f"key {len(self.history.orders)}", [], {"limit": limit})
+        self.sim.run(0.5)
+        self.operate(2, operation)
+        self.watch(0.1)
+
+    @rule(limit=st.sampled_from([None, None, 2]), stage=st.sampled_from(["front.waits", "back.pooled"]))
+    def replay_while_the_owner_waits_for_a_retry(self, limit, stage: str) -> None:
+        key, owners = f"key {len(self.history.orders)}", limit or 1
+        self.enqueue([(stage, 0)], 1, 0, key, [], {"limit": limit})
+        self.enqueue([("front.retried", 0)], owners, 0, key, [], {"limit": limit})
+        self.sim.run(0.2)
+        is_waiting = "SELECT 1 FROM palm_tasks WHERE key = ? AND state = 'scheduled' AND failed_tries > 0"
+        if len(self.query(is_waiting, key)) == owners:
+            reach("a task is replayed while its key's owner waits for a retry")
+        self.operate(owners, "replay")
+
+    @rule(
+        stages=st.lists(st.sampled_from(["front.plain", "front.retried", "back.waits"]), min_size=1, max_size=2),
+        changes=st.lists(
+            st.tuples(
+                st.sampled_from([{}, {}, {"delay": 2}, {"delay": 2, "expires": 1}, {"key": "k"}, {"after": None}]),
+                st.sampled_from([0, 0, 0.1, 1.1, 3]),
+            ),
+            min_size=2,
+            max_size=4,
+        ),
+    )
+    def enqueue_unique(self, stages: list[str], changes) -> None:
+        """Enqueue the same task after each of some changes. A `retried` first stage raises once."""
+        order = {"seconds": [1] * len(stages), "raises": 0 if stages[0] == "front.retried" else None}
+        for options, pause_s in changes:
+            parents = (self.recent(0),) if "after" in options and self.history.orders else ()
+            with suppress(JournalError, NoSuchTask):
+                self.add_unique(stages, order, options | {"after": parents})
+            self.sim.run(pause_s)
+
+    def add_unique(self, route: list[str], order: dict, options: dict) -> None:
+        name, called_at, twins = f"task {len(self.history.orders)}", self.now, self.twins[tuple(route)]
+        self.history.orders[name] = Order(route, options.get("key"), options["after"])
+        if "expires" not in options and not options["after"]:
+            twins.append(name)
+        unclaimed = "SELECT 1 FROM palm_tasks WHERE id = ? AND dispatcher IS NULL AND finished_at IS NULL"
+        waiting = [twin for twin in twins if self.query(unclaimed, twin)]
+        id = self.client.enqueue(route, order, id=name, unique="product", **options).id
+        if id != name:
+            reach("a waiting task absorbs an enqueue")
+            assert id in twins and not options["after"], f"{id} absorbed {name}"
+            self.history.absorbed.append((id, called_at))
+        elif not options["after"]:
+            assert not any(self.query(unclaimed, twin) for twin in waiting), f"{name} was added beside {waiting}"
+            if any(self.query("SELECT 1 FROM palm_tasks WHERE id = ? AND failed_tries > 0", twin) for twin in twins):
+                reach("a unique task is enqueued while its twin is being retried")
 
     @rule(stage=STAGES, seconds=SECONDS, key=st.sampled_from([None, "k"]))
     def enqueue_one(self, stage: str, seconds: float, key) -> None:
@@ -159,6 +261,7 @@ class Tasks(RuleBasedStateMachine):
             holders = on_table(self.client, TaskTable.holders)
             after = self.sample()
             self.history.check_progress(before, after)
+            self.history.check_reports(after)
             self.history.check_holders(before, after, {holder.key for holder in holders})
 
     def sample(self) -> Sample:
@@ -183,14 +286,30 @@ class Tasks(RuleBasedStateMachine):
     @rule(worker=WORKER)
     def drain(self, worker: str) -> None:
         self.note("drain", worker, DRAIN_S + 45)  # it may be frozen
-        instance = self.sim.instance(worker)
-        self.sim.cluster.drain(instance, lambda: instance.is_up or self.sim.cluster.start(instance))
+        instance, faults, index = self.sim.instance(worker), self.history.faults, len(self.history.faults) - 1
+
+        def restart() -> None:
+            faults[index] = faults[index]._replace(end=self.now)
+            if not instance.is_up:
+                self.sim.cluster.start(instance)
+
+        self.sim.cluster.drain(instance, restart)
 
     @faulty
     @rule(worker=WORKER, seconds=st.sampled_from([1, 8, 45]))
     def freeze(self, worker: str, seconds: float) -> None:
         self.note("freeze", worker, seconds)
         self.sim.freeze(worker, seconds)
+
+    @faulty
+    @rule(function=st.sampled_from(["plain", "waits", "child"]), key=st.sampled_from([None, "j"]))
+    def freeze_a_running_task(self, function: str, key) -> None:
+        """Freeze the task's worker until another has finished the task, and then let it continue."""
+        self.enqueue([(f"front.{function}", 4)], 1, None, key, [], {})
+        self.sim.run(1)
+        for worker in {run.worker for run in self.history.runs.values() if run.task == self.recent(0)}:
+            self.freeze(worker, 20)
+            self.watch(25)
 
     @faulty
     @rule(worker=WORKER, seconds=OUTAGE)
@@ -235,6 +354,7 @@ class Tasks(RuleBasedStateMachine):
     @invariant()
     def history_is_allowed(self) -> None:
         self.history.check()
+        assert not self.overtaken
 
     def teardown(self) -> None:
         with self.exits:
@@ -257,12 +377,28 @@ class Tasks(RuleBasedStateMachine):
             with suppress(NoSuchTask):
                 result = self.client.task(info.id).result(returns=dict) if info.state == "done" else None
                 self.history.check_outcome(info, result)
-        self.history.check()
+        for name, at in self.acknowledged.items():
+            is_stored = self.query("SELECT 1 FROM palm_tasks WHERE id = ?", name)
+            assert is_stored or self.history.operations[name] or self.history.may_be_lost(at), f"{name} is lost"
+        self.history.check_absorbed()
+        self.history_is_allowed()
 
 
 TestTasks = Tasks.TestCase
 TestTasks.settings = settings(
-    max_examples=400 if os.environ.get("PALM_ALL_EXAMPLES") else 12,
+    max_examples=1_000 if os.environ.get("PALM_ALL_EXAMPLES") else 24,
     stateful_step_count=25,
     suppress_health_check=list(HealthCheck),
 )
+TestTasks.pytestmark = [
+    pytest.mark.reaches(
+        "a task is replayed while its key's owner waits for a retry",
+        "a key is at its limit",
+        "tasks with different limits run together",
+        "a function of an ended task holds one of several slots",
+        "a waiting task absorbs an enqueue",
+        "a unique task is enqueued while its twin is being retried",
+        "a try starts with a checkpoint",
+        "a worker that was taken over sets progress",
+    )
+]

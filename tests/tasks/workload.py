@@ -20,7 +20,8 @@ FUNCTIONS = ("plain", "once", "retried", "timed", *SLOTS)
 
 class Worker(palm.RegisteredServer):
     """The payload is an order: `{"name": ..., "seconds": [one for each stage], "raises": ..., "parents": [ids]}`. Each
-    stage passes it on, with its own index added to `done`.
+    stage passes it on, with its own index added to `done`. With `"reports": True`, it sets its progress before and
+    after its work.
     """
 
     def plain(self, order: dict) -> dict:
@@ -89,16 +90,24 @@ class Worker(palm.RegisteredServer):
             function=function,
             is_own=self.message.id == order["name"] and self.message.headers.get("owner") == order.get("owner"),
             caller=self.message.caller,
+            checkpoint=self.message.progress,
         )
         has_finished = False
         try:
+            self._report(order, [run, "begun"])
             yield order["seconds"][stage]
+            self._report(order, [run, "worked"])
             if order.get("raises") == stage and self.message.tries < 2:
                 raise ConnectionError("down")
             order["done"].append(stage)
             has_finished = True
         finally:
             self._log(event="exit", run=run, has_finished=has_finished)
+
+    def _report(self, order: dict, value: list[str]) -> None:
+        if order.get("reports"):
+            self.message.set_progress(value)
+            self._log(event="progress", value=value)
 
     def _read(self, name: str, parent: str) -> None:
         try:

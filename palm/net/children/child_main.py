@@ -27,6 +27,7 @@ from logging.handlers import QueueHandler
 from typing import Any, NamedTuple
 
 from palm.errors import location_in
+from palm.net.children.progress_sender import ProgressSender
 from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
 from palm.runtime.children.server import ChildServer
@@ -107,6 +108,7 @@ class ChildMain:
         forks.install_hooks(self._reset_after_fork, _SIGNALS)
         control_socket = socket.socket(fileno=pipes.control_socket)
         self.channel = ParentChannel(control_socket)
+        self._progress = ProgressSender(partial(self.channel.send_event, "progress"))
         self._commands = worker.decode_commands(_read_frames(control_socket))
         self._cancelled = pipes.cancelled
         self._permits_reader = pipes.permits_reader
@@ -140,7 +142,13 @@ class ChildMain:
             yields = partial(self.channel.send_event, "yielded")
             on_cleanup = partial(self.channel.send_event, "cleanup")
             child_server = ChildServer(
-                server, self._config, time.monotonic_ns, yields=yields, begins=on_begin, on_cleanup=on_cleanup
+                server,
+                self._config,
+                time.monotonic_ns,
+                yields=yields,
+                begins=on_begin,
+                on_cleanup=on_cleanup,
+                on_progress=self._progress.add,
             )
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
@@ -190,6 +198,7 @@ class ChildMain:
             outcomes = child_server.run(function, call)
             if forks.is_child:
                 forks.exit_with_outcome(outcomes)
+            self._progress.flush()
             restore_logging()
             if after:
                 after(time.monotonic_ns() - began)
@@ -212,6 +221,7 @@ class ChildMain:
             outcomes = child_server.run(function, call)
             if forks.is_child:
                 forks.exit_with_outcome(outcomes)
+            self._progress.flush()
             restore_logging()
             packed = [pack_outcome(outcome) for outcome in outcomes]
             self.channel.send_frame(worker.encode_finished(number, packed, time.monotonic_ns() - began))

@@ -31,6 +31,9 @@ class SubmittedWork:
         """Implements `palm.runtime.user_code.envelope.Cancellable`."""
         return self.was_cancelled
 
+    def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
+        raise AssertionError("the function runs in the worker process, which sends its own Progress")
+
     def context(self, position: int) -> Work:
         """Return the context (the value for the `CURRENT` context variable) of the message at this position.
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from palm.core.backoff import Backoff
 from palm.core.message import Header, JobId
-from palm.ports.child import Child, ChildConfig, MarkCallback, StartChild
+from palm.ports.child import Child, ChildConfig, MarkCallback, ProgressCallback, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.concurrent_call import CLEANUP_NS, NOTICE_CANCELLATION_NS, ConcurrentCall
 from palm.runtime.children.queue import ChildBatch
@@ -66,6 +66,7 @@ class ChildPool:
         on_start_result: Callable[[str], None],
         occupied: Callable[[str, int], None],
         marks: MarkCallback | None,
+        on_progress: ProgressCallback,
     ) -> None:
         """Create an empty pool.
 
@@ -95,6 +96,7 @@ class ChildPool:
         self._has_long_call = self._is_watching = False
         self.marks: MarkCallback = marks or (lambda name, header, sequence: None)
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
+        self.on_progress = on_progress
         self._members: dict[_PooledChild, None] = {}
         """The child processes that are running or starting."""
         self._idle: list[_PooledChild] = []
@@ -422,6 +424,9 @@ class _PooledChild:
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._pool.marks(name, header, sequence)
+
+    def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
+        self._pool.on_progress(fence, stage, value)
 
     def on_died(self, cause: str) -> None:
         self._end_streams(list(self._streams))

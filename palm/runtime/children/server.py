@@ -11,7 +11,7 @@ from typing import Any
 from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
 from palm.core.message import Header
-from palm.ports.child import ChildConfig, ChildMessages
+from palm.ports.child import ChildConfig, ChildMessages, ProgressCallback
 from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.functions import (
     Function,
@@ -79,6 +79,7 @@ class ChildServer:
         yields: YieldCallback | None = None,
         begins: BeginCallback | None = None,
         on_cleanup: CleanupCallback = lambda header, sequence: None,
+        on_progress: ProgressCallback = lambda fence, stage, value: None,
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
@@ -98,6 +99,7 @@ class ChildServer:
         all_functions = {**hooks, **methods}
         functions = {name: wrap(all_functions[name]) for name in config.functions}
         self._outcomes = Outcomes(config, functions, now, None if yields is None else partial(_ParentStream, yields))
+        self._outcomes.on_progress = on_progress
         self.options = {name: options_of(function) for name, function in functions.items()}
         self._runner: Callable[[str, Options], Runner] = cache(
             partial(Runner, self._outcomes, begins=begins, ring=ring)

@@ -9,23 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Header, Status
+from palm.errors import BadRequest
+from palm.payloads.json_codec import encode_json
 from palm.runtime.user_code.nested_calls import NestedCalls
-from palm.wire.metadata import metadata_of
+from palm.wire.metadata import MAX_PROGRESS_BYTES, decode_progress, metadata_of
 from palm.wire.source_record import Record, decode_record
 from palm.wire.streams import Request
 
 
 class Cancellable(Protocol):
-    """The part of `Invocation` that a running function uses to check for cancellation."""
+    """The part of `Invocation` that a running function uses to check for cancellation, and to report progress."""
 
     def is_cancelled(self, index: int) -> bool: ...
+
+    def report_progress(self, fence: bytes, stage: int, value: bytes) -> None: ...
 
 
 class Work(Struct):
@@ -61,6 +65,8 @@ class Work(Struct):
     """
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
+    progress: dict[int, bytes] | None = None
+    """The last values of `set_progress`, by the index of their message."""
 
     @property
     def event_id(self) -> str:
@@ -112,6 +118,10 @@ class _AllOf(Struct):
 
     def is_cancelled(self, index: int) -> bool:
         return all(work.is_cancelled() for work in self.works)
+
+    def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
+        if (invocation := self.works[0].invocation) is not None:  # all report to the same place
+            invocation.report_progress(fence, stage, value)
 
 
 def batch_work(works: Sequence[Work], current: Work) -> Work:
@@ -248,6 +258,47 @@ class Envelope:
         is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
         is_batch_over = bool(work.together) and all(other.status_if_unwanted() for other in work.together)
         return is_unwanted or is_batch_over or self.deadline_s == 0
+
+    @property
+    def progress(self) -> Any:
+        """The last value of `set_progress`, decoded from JSON, or None if there is none.
+
+        A later try of a background task starts with the last value that its stage has stored, so it can serve as a
+        checkpoint.
+        """
+        if self._work.progress and self._index in self._work.progress:
+            return decode_progress(self._work.progress[self._index])
+        metadata = metadata_of(self._work.batch, self._index)
+        return decode_progress(metadata.progress) if metadata.progress_stage == self.stage else None
+
+    def set_progress(self, value: Any) -> None:
+        """Report a background task's progress, which `Task.info` shows within about two seconds.
+
+        The method never blocks, and is cheap enough for a tight loop. It does nothing if the message is not a task, or
+        if another worker has taken the task over.
+
+        Args:
+            value: Anything that can be encoded as up to 4 KiB of JSON.
+
+        Raises:
+            palm.errors.BadRequest: The value is too large.
+            TypeError: The value cannot be encoded as JSON.
+        """
+        work = self._work
+        metadata = metadata_of(work.batch, self._index)
+        if not metadata.fence:
+            return
+        encoded = encode_json(value)
+        if len(encoded) > MAX_PROGRESS_BYTES:
+            raise BadRequest(
+                f"the progress has {len(encoded):,} bytes of JSON, but the limit is {MAX_PROGRESS_BYTES:,}: "
+                "save large state elsewhere, and report where it is"
+            )
+        if work.progress is None:
+            work.progress = {}
+        work.progress[self._index] = encoded
+        if work.invocation is not None:
+            work.invocation.report_progress(metadata.fence, work.batch.header.stage + metadata.first_stage, encoded)
 
     @property
     def session(self) -> str:

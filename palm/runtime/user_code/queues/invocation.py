@@ -65,6 +65,9 @@ class Invocation:
             self._router = self._outcomes.router_for(self.effect)
         return self._router
 
+    def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
+        self._outcomes.on_progress(fence, stage, value)
+
     def validate(self, outcome: bytes | Status | Split) -> None:
         """Raise RefusedResult if this kind of server does not allow the outcome."""
         self._outcomes.validate_result(self.effect, outcome, self.router)

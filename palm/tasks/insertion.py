@@ -1,0 +1,144 @@
+"""`Insertion`, which adds tasks, except those that a waiting task absorbs because of `unique=`.
+
+A task absorbs an `enqueue` only if it is certain to start afterwards, so that its function sees whatever change the
+caller has made. A task with `expires=` or `after=` may never start, and is stored without a `unique_key`. Whether a
+task has been claimed is read from `started_at` and `attempts`, which every release writes.
+
+A caller's own transaction commits later, and the task must not start until then. PostgreSQL's `palm_hold_task` takes a
+lock that makes claims skip the row, but that no update waits for. On SQLite, the write lock has the same effect.
+Whenever a task cannot be held, another one is added.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any, Sequence
+from zlib import crc32
+
+from palm.journal.subscriptions import channel_id
+from palm.ports.journal import Dialect, Row, Transaction
+from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.requests import NewTask, Request, Statement
+from palm.tasks.states import IS_PAST_KEEP
+
+MAX_HELD_S = 10.0
+"""For how long past its due time a task is held again. Overlapping transactions could otherwise hold it forever."""
+
+_NEWEST_UNCLAIMED = (
+    "FROM palm_tasks WHERE namespace = ? AND unique_key = listed.value AND started_at IS NULL AND finished_at IS NULL "
+    "AND attempts = 0 ORDER BY enqueued_at DESC LIMIT 1"
+)
+_IS_STARVING = (
+    "task.due_at < ? AND was_locked AND task.number = (SELECT number FROM palm_tasks WHERE namespace = task.namespace "
+    "AND server = task.server AND queue >= task.queue AND state = 'ready' ORDER BY queue, number LIMIT 1)"
+)
+"""The task is overdue and first in its queue, so it may be waiting only because it is held again and again."""
+
+_ID_IF_HELD = (
+    f"SELECT CASE WHEN {_IS_STARVING} THEN NULL WHEN palm_hold_task(number) THEN id END FROM "
+    f"(SELECT number, id, namespace, server, queue, due_at, NOT xmax = 0 AS was_locked {_NEWEST_UNCLAIMED}) AS task"
+)
+
+_ID_IF_STORED = f"SELECT id FROM palm_tasks WHERE namespace = ? AND id = listed.value AND NOT {IS_PAST_KEEP}"
+
+
+class Insertion:
+    """The addition of some tasks in one transaction.
+
+    Call `run` with a transaction of the journal. On any other connection, run `lookup` if `can_be_absorbed`, and pass
+    its rows to `statements`.
+
+    Args:
+        is_callers: Whether the transaction is the application's, and so may stay open for long.
+    """
+
+    def __init__(
+        self, dialect: Dialect, namespace: str, request: Request, tasks: Sequence[NewTask], *, is_callers: bool = False
+    ) -> None:
+        self._dialect = dialect
+        self._namespace = namespace
+        self._request = request
+        self._tasks = tasks
+        self._must_hold = is_callers and dialect == "postgresql"
+        self._channel = work_channel(namespace, request.queue.server)
+        # A waiting task could start before the tasks in `after=` are done.
+        self.can_be_absorbed = request.unique is not None and request.after_ids is None
+
+    @property
+    def may_add_nothing(self) -> bool:
+        return self.can_be_absorbed or all(task.id for task in self._tasks)
+
+    def run(self, tx: Transaction) -> list[str]:
+        """Add the tasks, and return the id that stands for each."""
+        found: list[Row] = []
+        if self.can_be_absorbed:
+            self._lock(tx)
+            found = tx.execute(*self.lookup())
+        ids, statements = self.statements(found)
+        for sql, rows in statements:
+            tx.executemany(sql, rows)
+        if self._dialect == "sqlite":
+            tx.notify(self._channel, f"{CHECK} 0" if self._request.is_blocked else "")
+        return ids
+
+    def absorbed_by(self, tx: Transaction) -> list[str]:
+        """Return the ids that `run` would return now, without adding anything. "" stands for a task to add."""
+        _, targets = self._absorb(tx.execute(*self.lookup()) if self.can_be_absorbed else [])
+        return [target if isinstance(target, str) else "" for target in targets]
+
+    def _lock(self, tx: Transaction) -> None:
+        """Wait for other insertions with the same `unique`, unless the caller's transaction would keep them waiting."""
+        if self._dialect == "sqlite":  # Django's transactions take the write lock only at their first write
+            tx.execute("UPDATE palm_tasks SET crashes = 0 WHERE number = 0")
+        elif not self._must_hold:
+            name = f"{self._namespace} {self._request.unique}"
+            tx.defer("SELECT pg_advisory_xact_lock(?)", [crc32(name.encode()) + (2 << 40)])
+
+    def lookup(self) -> tuple[str, list[Any]]:
+        """Return the query for the tasks that can absorb these, and for those that have their ids."""
+        keys = json.dumps(sorted(set(map(self._request.unique_key, self._tasks))))
+        ids = json.dumps([task.id for task in self._tasks if task.id], ensure_ascii=False)
+        now, absorbing, values = time.time(), f"SELECT id {_NEWEST_UNCLAIMED}", list[Any]()
+        listed = "json_each(?) AS listed"
+        if self._dialect == "postgresql":
+            listed = "json_array_elements_text(CAST(? AS JSON)) AS listed"
+        if self._must_hold:
+            absorbing, values = _ID_IF_HELD, [now - MAX_HELD_S]
+            # At this level, merely reading the rows could fail the caller's commit.
+            listed += " WHERE current_setting('transaction_isolation') <> 'serializable'"
+        sql = (
+            f"SELECT listed.value AS unique_key, ({absorbing}) AS id FROM {listed} "
+            f"UNION ALL SELECT NULL, ({_ID_IF_STORED}) FROM {listed}"
+        )
+        return sql, [*values, self._namespace, keys, self._namespace, now, ids]
+
+    def statements(self, found: Sequence[Row] = ()) -> tuple[list[str], list[Statement]]:
+        """Return the id that stands for each task, and the statements that add the tasks that were not absorbed."""
+        if not self.can_be_absorbed:
+            return self._request.statements(self._dialect, self._namespace, self._tasks)
+        added, targets = self._absorb(found)
+        ids, statements = self._request.statements(self._dialect, self._namespace, added) if added else ([], [])
+        if self._must_hold and len(added) < len(targets):
+            # The dispatchers may have skipped the held task, and will hear of this at the commit.
+            statements.append(("SELECT pg_notify(?, '')", [(channel_id(self._channel),)]))
+        return [ids[target] if isinstance(target, int) else target for target in targets], statements
+
+    def _absorb(self, found: Sequence[Row]) -> tuple[list[NewTask], list[str | int]]:
+        """Return the tasks to add. Also returns, for each task, either a stored id or an index into those."""
+        stored_ids = {id for unique_key, id in found if unique_key is None}
+        absorbing: dict[str, str | int] = {unique_key: id for unique_key, id in found if unique_key and id}
+        added, targets = list[NewTask](), list[str | int]()
+        for task in self._tasks:
+            unique_key = self._request.unique_key(task)
+            if task.id in stored_ids:
+                targets.append(task.id)
+            elif unique_key in absorbing:
+                targets.append(absorbing[unique_key])
+            else:
+                if self._request.can_absorb:
+                    absorbing[unique_key] = len(added)
+                stored_ids.add(task.id or None)
+                targets.append(len(added))
+                added.append(task)
+        return added, targets

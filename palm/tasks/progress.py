@@ -1,0 +1,75 @@
+"""`ProgressReports`, which collects the values of `set_progress` in a process, and stores the latest of each task.
+
+A function's message carries a `fence` that names its claim: the task's row, when it was claimed, and how many crashes
+it had then. Every release changes the second when it claims the task again, and the third when it takes the task over.
+A value is stored only if neither has happened. Unlike `holder`, the fence still matches once the outcome is stored, so
+a last value that arrives after its outcome is not lost.
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from math import inf
+from typing import Callable, Collection
+
+from palm.tasks.transaction import TaskTransaction
+
+STORE_INTERVAL_S = 0.5
+"""The shortest time between two writes of a running task's progress, however often its function sets it."""
+
+FENCE = struct.Struct("<qdi")
+
+Reports = dict[tuple[bytes, int], bytes]
+"""Encoded values, by fence and stage."""
+
+_STORE = "UPDATE palm_tasks SET progress = ?, progress_stage = ? WHERE number = ? AND started_at = ? AND crashes <= ?"
+
+
+class ProgressReports:
+    """Any thread may call `add`. The rest is for the dispatcher's thread, which `wake` tells of new values."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._latest: Reports = {}
+        self._has_woken = False
+        self._stored_at = -inf
+
+    def add(self, fence: bytes, stage: int, value: bytes) -> None:
+        if len(fence) != FENCE.size:  # any client can send metadata
+            return
+        self._latest[fence, stage] = value
+        if not self._has_woken:
+            self._has_woken = True
+            self._wake()
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time at which all values should be stored."""
+        return self._stored_at + STORE_INTERVAL_S if self._latest else inf
+
+    def store(self, tx: TaskTransaction, ended: Collection[int] | None) -> Reports:
+        """Store the values, and return them for `forget`. Until `due_at`, only the tasks with the row numbers `ended`
+        are stored, unless that is None.
+        """
+        is_due = ended is None or time.monotonic() >= self.due_at
+        if is_due:
+            self._stored_at = time.monotonic()
+        stored, rows = {}, []
+        for (fence, stage), value in self._latest.copy().items():
+            number, claimed_at, crashes = FENCE.unpack(fence)
+            if is_due or number in (ended or ()):
+                stored[fence, stage] = value
+                rows.append((number, claimed_at, crashes, stage, value))
+        if rows:
+            tx.raw.executemany(_STORE, [(value, stage, *fence) for *fence, stage, value in sorted(rows)])
+        return stored
+
+    def forget(self, stored: Reports) -> None:
+        """Drop values whose transaction has committed."""
+        if stored:
+            self._has_woken = False
+        for key, value in stored.items():
+            # Removing first, and putting back only if absent, cannot drop a value that another thread sets meanwhile.
+            if (latest := self._latest.pop(key)) is not value:
+                self._latest.setdefault(key, latest)

@@ -1,0 +1,107 @@
+"""`limit=` in the simulator. The model checks it under faults."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from itertools import pairwise
+
+import psycopg
+import pytest
+
+import palm
+from palm.errors import BadRequest
+from palm.journal.urls import open_journal
+from palm.tasks import blocking
+from palm.tasks.transaction import task_transaction
+from palm.testing import Simulation
+from tests.tasks.steps import SPANS, now, started
+
+
+def most_at_once() -> int:
+    return max(sum(other.start <= span.start < other.end for other in SPANS) for span in SPANS)
+
+
+@pytest.mark.parametrize(("limit", "count"), [(1, 3), (3, 8), (50, 110)])
+def test_tasks_of_a_key_fill_its_limit_and_start_in_order(steps_sim: Simulation, limit: int, count: int) -> None:
+    tasks = steps_sim.client().enqueue_many("steps.run", [2] * count, key="tenant", limit=limit)
+    steps_sim.run(7)
+    starts = [span.start for span in sorted(SPANS)]  # generated ids are in order
+    assert len(starts) == count and most_at_once() == limit
+    assert all(first < second + 0.001 for first, second in pairwise(starts))  # one claim starts several at once
+    assert tasks[-1].state == "done" and tasks[0].info().limit == limit
+
+
+def test_task_without_a_limit_runs_alone(steps_sim: Simulation) -> None:
+    client, began = steps_sim.client(), now()
+    for limit in 3, 3, None, 3, 2, 3:
+        client.enqueue("steps.run", 10, key="tenant", limit=limit)
+    steps_sim.run(45)
+    assert [(span.start - began) // 10 for span in SPANS] == [0, 0, 1, 2, 2, 3]
+
+
+@pytest.mark.parametrize("first", [{"delay": 3}, {"priority": -9}, {"after": "parent"}])
+def test_no_later_task_overtakes_one_that_has_not_started(steps_sim: Simulation, first: dict) -> None:
+    client = steps_sim.client()
+    client.enqueue("steps.block", 2, id="parent")
+    client.enqueue("steps.note", 0, id="first", key="tenant", limit=3, **first)
+    client.enqueue("steps.run", 0, id="second", key="tenant", limit=3).result()
+    assert started() == ["first", "second"]
+
+
+def test_cancelled_task_keeps_its_slot_until_its_function_returns(steps_sim: Simulation) -> None:
+    client = steps_sim.client()
+    first, _, third = client.enqueue_many("steps.run", [5, 20, 0], key="tenant", limit=2)
+    steps_sim.run(1)
+    assert first.cancel()
+    with pytest.raises(palm.WaitTimeout, match="earlier task with the key 'tenant', which has a limit of 2"):
+        third.result(timeout=1)
+    third.result()
+    assert 0 <= SPANS[2].start - SPANS[0].end < 0.1
+
+
+@pytest.mark.parametrize("options", [{"key": "small", "limit": 3}, {"key": "small"}, {}])
+def test_backlogs_of_other_tenants_do_not_hold_up_a_task(steps_sim: Simulation, options: dict) -> None:
+    """The server has one slot, and each of the other tenants always has an older task that is ready."""
+    client = steps_sim.client()
+    for tenant in "large", "huge":
+        client.enqueue_many("steps.block", [1] * 100, key=tenant, limit=3)
+    steps_sim.run(2)
+    client.enqueue("steps.block", 0, **options).result(timeout=10)
+
+
+def test_later_backlog_without_a_limit_does_not_hold_up_a_tenant(steps_sim: Simulation) -> None:
+    client = steps_sim.client()
+    tasks = client.enqueue_many("steps.block", [1] * 6, key="tenant", limit=2)
+    steps_sim.run(0.5)
+    client.enqueue_many("steps.block", [1] * 100)
+    tasks[-1].result(timeout=15)
+
+
+@pytest.mark.parametrize(
+    ("options", "complaint"),
+    [
+        ({"limit": 2}, "limit needs a key"),
+        *(({"key": "k", "limit": n}, "from 1 to 10,000") for n in (0, True, 2.5, 10_001)),
+    ],
+)
+def test_invalid_limit_is_refused(steps_sim: Simulation, options: dict, complaint: str) -> None:
+    with pytest.raises(BadRequest, match=complaint):
+        steps_sim.client().enqueue("steps.run", 0, **options)
+
+
+def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str) -> None:
+    read = (
+        "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE oid = 'palm_tasks'::regclass "
+        "OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'palm_tasks'::regclass)"
+    )
+    with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
+        client.enqueue("mail.send", key="small", limit=3)
+        client.enqueue_many("mail.send", [b""] * 4_000, key="large", limit=3)
+        with psycopg.connect(postgres_url, autocommit=True) as admin:
+            admin.execute("ANALYZE palm_tasks")
+        with task_transaction(journal, "palm") as tx:
+            [(before,)] = tx.execute(read)
+            blocking.advance(tx, [1, 2])
+            blocking._follow_up(tx, [1, 2])
+            assert tx.execute(read)[0][0] - before < 200
+        assert sum(not info.is_blocked for info in client.tasks(limit=5_000)) == 4
