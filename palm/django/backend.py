@@ -22,7 +22,7 @@ from palm.django import isolation
 from palm.django.declarations import Task, run_options
 from palm.django.journal import DjangoJournal, database_identity
 from palm.django.results import Call, new_result, stored_result, task_at
-from palm.django.schedules import declared_schedule
+from palm.django.schedules import check_entry, declared_schedule
 from palm.django.tasks_api import BaseTaskBackend, InvalidTask, exceptions, signals, task_backends
 from palm.errors import BadRequest, NoSuchTask, did_you_mean
 from palm.journal.urls import open_journal
@@ -43,6 +43,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
     task_class = Task
+    _checks_import_tasks = True
+    """False in a worker, where one task that cannot be imported must not stop the others."""
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
@@ -105,9 +107,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         except (ImproperlyConfigured, ConnectionDoesNotExist, BadRequest) as error:
             yield checks.Error(f"task backend {self.alias!r}: {error}", id="palm.E001")
             return
-        for name in self.options.get("SCHEDULES", {}):
+        for name, entry in self.options.get("SCHEDULES", {}).items():
             try:
-                _schedule(self, name)
+                check_entry(self.alias, name, entry)
+                if self._checks_import_tasks:
+                    schedule_of(self, name)
             except Exception as error:  # importing the task can raise anything
                 yield checks.Error(f"task backend {self.alias!r}: schedule {name!r}: {error}", id="palm.E002")
 
@@ -153,8 +157,8 @@ def sharing_queue(backend: Backend, queue_name: str) -> list[tuple[Backend, str]
     ]
 
 
-def schedules_of(backend: Backend) -> list[DeclaredSchedule]:
-    return [_schedule(backend, name) for name in backend.options.get("SCHEDULES", {})]
+def schedule_of(backend: Backend, name: str) -> DeclaredSchedule:
+    return declared_schedule(backend.alias, name, backend.options["SCHEDULES"][name], partial(prepare, backend))
 
 
 def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Request, NewTask]:
@@ -184,10 +188,6 @@ def _check_timeout(timeout: Any) -> None:
         run_options(None, timeout)
     except BadRequest:
         raise ImproperlyConfigured(f"TIMEOUT is {timeout!r:.80}; it must be seconds above 0, up to a day") from None
-
-
-def _schedule(backend: Backend, name: str) -> DeclaredSchedule:
-    return declared_schedule(backend.alias, name, backend.options["SCHEDULES"][name], partial(prepare, backend))
 
 
 def _insert(table: TaskTable, request: Request, task: NewTask, *, is_callers: bool = False, adds: bool = False) -> str:

@@ -24,10 +24,8 @@ _KEYS: Mapping[str, tuple[Any, str]] = {
 }
 
 
-def declared_schedule(
-    alias: str, name: str, entry: Any, prepare: Callable[[Call], tuple[Request, NewTask]]
-) -> DeclaredSchedule:
-    """Validate a schedule of the backend `alias`. Raises an exception that says what is wrong."""
+def check_entry(alias: str, name: str, entry: Any) -> None:
+    """Validate a schedule of the backend `alias` without importing its task. The exception says what is wrong."""
     if not isinstance(entry, Mapping):
         raise ImproperlyConfigured('it must be a dict with the keys "task" and "cron"')
     for key, value in entry.items():
@@ -38,13 +36,27 @@ def declared_schedule(
     for key in "task", "cron":
         if key not in entry:
             raise ImproperlyConfigured(f"the key {key!r} is missing")
-    timezone = settings.TIME_ZONE or "UTC"
-    next_firing(entry["cron"], timezone, time.time())
+    next_firing(entry["cron"], _timezone(), time.time())
+    stored_name(alias, name)
+
+
+def declared_schedule(
+    alias: str, name: str, entry: Any, prepare: Callable[[Call], tuple[Request, NewTask]]
+) -> DeclaredSchedule:
+    """Import the task of a valid entry. Raises an exception if that fails, or the arguments do not fit."""
     call = Call(task_at(entry["task"]).using(backend=alias), list(entry.get("args", ())), entry.get("kwargs", {}))
     try:
         signature = inspect.signature(call.task.func, follow_wrapped=False)
         signature.bind(*[None] * call.task.takes_context, *call.args, **call.kwargs)
     except TypeError as error:
         raise ImproperlyConfigured(f"args and kwargs do not fit {entry['task']}: {error}") from None
-    name = check_schedule_name(name if alias == "default" else f"{alias}:{name}")
-    return DeclaredSchedule(name, entry["cron"], timezone, *prepare(call), entry.get("overlap", True))
+    overlap = entry.get("overlap", True)
+    return DeclaredSchedule(stored_name(alias, name), entry["cron"], _timezone(), *prepare(call), overlap)
+
+
+def stored_name(alias: str, name: str) -> str:
+    return check_schedule_name(name if alias == "default" else f"{alias}:{name}")
+
+
+def _timezone() -> str:
+    return settings.TIME_ZONE or "UTC"

@@ -1,24 +1,23 @@
 """The server that `manage.py palm_worker` runs for each queue.
 
-Its one function runs in child processes, so that no task can stop the heartbeats or end the dispatcher. The function
-takes its options from the task that each payload names.
+Its one function runs in child processes, so that no task can stop the heartbeats or end the dispatcher. Only they
+import tasks.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import time
 import traceback
 from contextlib import nullcontext
-from functools import cache, partial
-from typing import Any
+from functools import partial
+from typing import Any, Callable
 
 from django.core.management.base import CommandError
 from django.db import connections
 
-from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, schedules_of, sharing_queue
-from palm.django.declarations import run_options
+from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
+from palm.django.catalog import TaskCatalog
 from palm.django.results import (
     Call,
     TaskNotDeployed,
@@ -26,26 +25,26 @@ from palm.django.results import (
     is_not_deployed,
     note_class,
     stored_result,
-    task_at,
     to_datetime,
     update,
 )
+from palm.django.schedules import stored_name
 from palm.django.server import Server, forbid_open_transactions
 from palm.django.statements import abort_statements_if_killed
 from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JobCancelled, JournalError, Retry, did_you_mean
+from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
+from palm.runtime.user_code.process_context import context_of
 from palm.server.nested import nested
-from palm.tasks.declared_schedules import Declarations
-from palm.tasks.django_tasks import DjangoProject, is_raised_by_task
+from palm.tasks.blocking import expired_error
+from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.names import task_name
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S
 from palm.tasks.table import StoredTask
 
 JOURNAL_RETRY_S = 1.0
 IMPORT_RETRY_S = 10.0
-
-log = logging.getLogger("palm.server")
 
 
 class TaskInterrupted(BaseException):
@@ -80,28 +79,32 @@ def prepare_connections() -> None:
             connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
 
 
-def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
-    """Return a server class that runs up to `concurrency` of the backend's tasks at once, or else one."""
-    default_timeout = backend.options.get("TIMEOUT")
-    options_of_task = cache(lambda name: run_options(task_at(name), default_timeout))
+def worker_class(
+    backend: Backend, concurrency: int | None, check: Callable[[], object] = lambda: None, start_s: float = 0.0
+) -> type[Server]:
+    """Return a server class that runs up to `concurrency` of the backend's tasks at once, or else one.
 
-    def options_for(payload: bytes) -> Options:
-        try:
-            return options_of_task(task_name(f"{SERVER}.{FUNCTION}", payload))
-        except BaseException:  # `run` imports the task again, and reports the error
-            return run_options(None, default_timeout)
+    `check` runs the system checks that are left to child processes, and `start_s` is how long the project took to load.
+    """
+
+    name_of = partial(task_name, f"{SERVER}.{FUNCTION}")
 
     class DjangoWorker(Server):
         _palm_keeps_logging = True
 
+        def __init__(self) -> None:
+            super().__init__()
+            self._palm_catalog = TaskCatalog(backend, check, start_s)
+
         def run(self, payload: bytes) -> bytes:
+            options = self._palm_catalog.options_for(payload)
+            mark = _ignore if options.timeout_ns is None else context_of(self).mark
             try:
-                stored = _read_current_task(self)
-                result = stored_result(stored, _decode(payload, stored, backend))
-                options = options_for(payload)
-                can_retry = self.message.tries <= options.retries
+                stored = _read_current_task(self, mark)
+                result = stored_result(stored, _decode(payload, stored, self._palm_catalog))
+                retried = (Retry, *options.retry_on) if self.message.tries <= options.retries else ()
                 with nullcontext() if options.timeout_ns is None else abort_statements_if_killed():
-                    return _execute(result, type(backend), (Retry, *options.retry_on) if can_retry else ())
+                    return _execute(result, type(backend), retried, mark)
             except KeyboardInterrupt as error:
                 replacement = TaskInterrupted("the task raised KeyboardInterrupt")
                 note_class(replacement, error)
@@ -110,56 +113,60 @@ def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
                 note_class(error, error)
                 raise
 
-        set_options(run, Options(process=True, shares_process=True, concurrency=concurrency, for_payload=options_for))
+        set_options(run, Options(process=True, shares_process=True, concurrency=concurrency, name_of=name_of))
 
-    declarations = Declarations(backend.alias, schedules_of(backend))
-    vars(DjangoWorker.run)["_palm_project"] = DjangoProject(options_for, declarations, partial(_on_killed, backend))
+    schedules = backend.options.get("SCHEDULES", {})
+    tasks = {stored_name(backend.alias, name): entry["task"] for name, entry in schedules.items()}
+    vars(DjangoWorker.run)["_palm_project"] = DjangoProject(backend.alias, tasks)
     return DjangoWorker
 
 
-def _on_killed(backend: Backend, id: str) -> None:
-    """Send `task_finished` for a task that has failed because its process was killed or has crashed."""
-    try:
-        info = backend._table().info(id)
-        if info.error is not None and not is_raised_by_task(info.error):
-            signals.task_finished.send_robust(type(backend), task_result=backend.get_result(id))
-    except Exception as error:  # the task's outcome is stored, so only the signal is lost
-        log.warning("cannot send task_finished for task %r: %r", id, error)
-    finally:
-        connections.close_all()
+def _ignore(mark: str) -> None:
+    """Stands for `mark` in a task without a timeout."""
 
 
-def _decode(payload: bytes, stored: StoredTask, backend: Backend) -> Call:
-    """Import the task. If it is missing, wait for a deploy as long as a task waits for any other missing function."""
+def _decode(payload: bytes, stored: StoredTask, catalog: TaskCatalog) -> Call:
+    """Read the call. If its task is missing, wait for a deploy as long as a task waits for any other function."""
     try:
-        return Call.decode(payload, stored.info.priority, backend.alias)
+        return catalog.decode(payload, stored.info.priority)
     except ImportError as error:
         if sum(map(is_not_deployed, stored.info.tries)) * IMPORT_RETRY_S >= MISSING_FUNCTION_WAIT_S:
             raise
         raise TaskNotDeployed(str(error), delay=IMPORT_RETRY_S) from error
 
 
-def _read_current_task(server: Server) -> StoredTask:
+def _read_current_task(server: Server, mark: Callable[[str], None]) -> StoredTask:
     """Read the current task from the journal. An outage must not fail a task that has not run, so wait it out."""
     while True:
         try:
             stored = nested(server).client._palm_tasks.table.read(server.message.id)
         except JournalError:
+            mark(OVERHEAD_MARK)
             time.sleep(JOURNAL_RETRY_S)
             continue
-        if stored.info.state != "running":  # a neighbour may have held the GIL for long since the claim
-            raise JobCancelled(f"task {stored.info.id!r} was cancelled or taken over before it started")
+        info = stored.info
+        if info.state != "running":  # a neighbour may have held the GIL for long since the claim
+            raise JobCancelled(f"task {info.id!r} was cancelled or taken over before it started")
+        if info.attempts == 1 and info.start_by is not None and info.start_by < time.time():
+            raise expired_error(info.id)
         return stored
 
 
-def _execute(result: Any, sender: type[Backend], retried: tuple[type[BaseException], ...]) -> bytes:
+def _execute(
+    result: Any, sender: type[Backend], retried: tuple[type[BaseException], ...], mark: Callable[[str], None]
+) -> bytes:
     """Call the task between its signals, and return its value as JSON. A failing receiver does not fail the task."""
     task = result.task
     signals.task_started.send_robust(sender, task_result=result)
     context = [base.TaskContext(task_result=result)] if task.takes_context else []
     try:
         with forbid_open_transactions():  # here too, so that `task_finished` reports the failure
-            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+            mark(FUNCTION_MARK)
+            try:
+                returned = task.call(*context, *result.args, **result.kwargs)
+            finally:
+                mark(OVERHEAD_MARK)
+            value = normalize_json(returned)
         encoded = json.dumps(value).encode()
     except retried:
         raise  # the task has not finished

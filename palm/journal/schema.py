@@ -347,6 +347,19 @@ DJANGO_TASKS: Migration = (
         WHERE state = 'ready' AND name <> ''""",
 )
 
+
+def _grant_like_tasks(table: str) -> str:
+    """Return the statement that lets the roles which use the journal use a new table without a new GRANT."""
+    return f"""DO $$ DECLARE right_ RECORD; BEGIN
+        FOR right_ IN SELECT * FROM aclexplode((SELECT relacl FROM pg_class WHERE oid = 'palm_tasks'::regclass))
+        LOOP EXECUTE format('GRANT %s ON {table} TO %s', right_.privilege_type,
+            CASE WHEN right_.grantee = 0 THEN 'PUBLIC' ELSE right_.grantee::regrole::text END);
+        END LOOP;
+        EXECUTE format('GRANT ALL ON {table} TO %s',
+            (SELECT relowner::regrole FROM pg_class WHERE oid = 'palm_tasks'::regclass));
+    END $$"""
+
+
 _IS_HELD = "EXISTS (SELECT 1 FROM palm_dispatchers WHERE id = OLD.holder)"
 _IS_OF_0_3 = "COALESCE(NEW.vetted_at, 0) <> NEW.started_at"
 
@@ -369,17 +382,9 @@ CLAIMS: Migration = (
         PRIMARY KEY (task, parent)
     )""",
     "CREATE INDEX palm_task_children ON palm_task_parents (parent)",
-    # The roles that use the journal keep working without a new GRANT.
     {
         "postgresql": [
-            """DO $$ DECLARE right_ RECORD; BEGIN
-                FOR right_ IN SELECT * FROM aclexplode((SELECT relacl FROM pg_class WHERE oid = 'palm_tasks'::regclass))
-                LOOP EXECUTE format('GRANT %s ON palm_task_parents TO %s', right_.privilege_type,
-                    CASE WHEN right_.grantee = 0 THEN 'PUBLIC' ELSE right_.grantee::regrole::text END);
-                END LOOP;
-                EXECUTE format('GRANT ALL ON palm_task_parents TO %s',
-                    (SELECT relowner::regrole FROM pg_class WHERE oid = 'palm_tasks'::regclass));
-            END $$""",
+            _grant_like_tasks("palm_task_parents"),
             # A database that publishes all tables refuses to update one that has no replica identity.
             "ALTER TABLE palm_schema REPLICA IDENTITY FULL",
         ]
@@ -428,8 +433,19 @@ UNIQUE_LIMIT_PROGRESS: Migration = (
     },
 )
 
+TASK_RATES: Migration = (
+    """CREATE TABLE palm_task_rates (
+        namespace TEXT NOT NULL,
+        server TEXT NOT NULL,
+        name TEXT NOT NULL,
+        started_at DOUBLE PRECISION NOT NULL,
+        PRIMARY KEY (namespace, server, name)
+    )""",
+    {"postgresql": [_grant_like_tasks("palm_task_rates")]},
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS, UNIQUE_LIMIT_PROGRESS)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS, UNIQUE_LIMIT_PROGRESS, TASK_RATES)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -24,13 +24,16 @@ from palm.process.options import ServerOptions
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
-from palm.process.stopping import SIGNALS
+from palm.process.stopping import SIGNALS, watch_own_stop_signals
 from palm.process.user_errors import make_server
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.server.answers import execute_request
 
 log = logging.getLogger("palm.server")
+
+own_signal_listeners: list[Callable[[str], None]] = []
+"""Called with the name of a stop signal just before a child process sends it to itself."""
 
 
 def set_db_attribute(server: object, db: str) -> None:
@@ -92,6 +95,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     """
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
+    watch_own_stop_signals(SIGNALS, _on_own_signal)  # before the program can run `from os import kill`
     child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     options: ServerOptions = child.settings
 
@@ -105,6 +109,11 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
         return run(options.program, lambda server_class: child.serve(lambda: make(server_class)))
     except PalmError as error:
         return child.fail(error)
+
+
+def _on_own_signal(name: str) -> None:
+    for listener in own_signal_listeners:
+        listener(name)
 
 
 def _ignore_stop_signals(number: int, frame: FrameType | None) -> None:

@@ -12,7 +12,7 @@ Each name has one row, so a firing is never doubled, and a schedule that is repl
 from __future__ import annotations
 
 import hashlib
-from typing import NamedTuple, Sequence
+from typing import Collection, NamedTuple
 
 from palm.tasks.requests import NewTask, Request
 from palm.tasks.schedules import put_schedule
@@ -38,12 +38,25 @@ class Declarations:
         text: The declarations, separated by spaces. Each is a digest of the owner and one of a definition.
     """
 
-    def __init__(self, owner: str, schedules: Sequence[DeclaredSchedule]) -> None:
+    def __init__(self, owner: str, names: Collection[str]) -> None:
+        """`names` are those of all the schedules. Each is left as the journal has it until it is added."""
         self._prefix = f"{_digest(owner)}-"
-        self._schedules = {self._prefix + _digest(_definition(schedule)): schedule for schedule in schedules}
+        self._pending = set(names)
+        self._schedules: dict[str, DeclaredSchedule] = {}
+        self._new: set[str] = set()
+        self.text = ""
+
+    def add(self, schedule: DeclaredSchedule) -> None:
+        self._schedules[self._prefix + _digest(_definition(schedule))] = schedule
+        self._pending.discard(schedule.name)
+        self._new.add(schedule.name)
         self.text = " ".join(self._schedules)
 
-    def reconcile(self, tx: TaskTransaction, dispatcher: str, is_starting: bool) -> None:
+    def on_committed(self) -> None:
+        """Call this once the transaction of `reconcile` is committed."""
+        self._new.clear()
+
+    def reconcile(self, tx: TaskTransaction, dispatcher: str) -> None:
         """Apply the rules. Call this in the transaction of each heartbeat, after the dispatcher's row is written."""
         sql = "UPDATE palm_dispatchers SET declarations = ? WHERE id = ? AND declarations <> ?"
         tx.execute(sql, [self.text, dispatcher, self.text])
@@ -51,15 +64,17 @@ class Declarations:
         stored = dict[str, str](tx.execute(sql, [tx.namespace]))
         names = {schedule.name: declaration for declaration, schedule in self._schedules.items()}
         owned = {name: declaration for name, declaration in stored.items() if declaration.startswith(self._prefix)}
+        owned = {name: declaration for name, declaration in owned.items() if name not in self._pending}
         if owned == names:
             return
         sql = "SELECT declarations FROM palm_dispatchers WHERE namespace = ? AND seen_at > ?"
         live = {one for (text,) in tx.execute(sql, [tx.namespace, tx.now - STALE_S]) for one in text.split()}
         for name in sorted({*names, *owned}):  # in one order, so that two dispatchers cannot deadlock
+            may_replace = name in self._new or stored.get(name) not in live
             if name not in names and owned[name] not in live:
                 sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? AND declaration = ?"
                 tx.execute(sql, [tx.namespace, name, owned[name]])
-            elif name in names and stored.get(name) != names[name] and (is_starting or stored.get(name) not in live):
+            elif name in names and stored.get(name) != names[name] and may_replace:
                 put_schedule(tx.raw, tx.dialect, tx.namespace, *self._schedules[names[name]], names[name])
 
 

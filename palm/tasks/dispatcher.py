@@ -84,8 +84,8 @@ class Dispatcher:
         self._watchdog = Watchdog(instance)
         self._claims = Claims(core.namespace, self._server, self._id)
         project = getattr(instance.functions.get("run"), "_palm_project", None)
-        self._django = None if project is None else DjangoTasks(project, instance, self._claims)
-        self._declared = self._django.declarations.text if self._django else ""
+        self._django = None if project is None else DjangoTasks(project, instance, self._claims, self._signal.set)
+        self._declared = ""
         self._lanes = ReadyLanes(self._claims, self._django)
         self._roster = Roster(self._server, self._id, instance.host.name)
         self._notices: deque[str] = deque()
@@ -177,6 +177,8 @@ class Dispatcher:
         """Do the work that is due, and return the number of seconds to wait before the next iteration."""
         self._read_notices()
         self._lanes.resume(time.time())
+        if self._django and self._django.add_schedules():
+            self._declared, self._heartbeat_at, self._must_scan = self._django.declarations.text, -inf, True
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
         is_draining = self._is_draining
@@ -190,7 +192,8 @@ class Dispatcher:
             with self._transaction() as tx:
                 self._must_delete = timers.delete_past_keep(tx, self._server)
         if is_draining:
-            self.is_busy = len(self._held) > self._local.overdue_count
+            is_reporting = self._django is not None and self._django.children.is_reporting
+            self.is_busy = len(self._held) > self._local.overdue_count or is_reporting
         if self._notices or self._outcomes:
             return 0
         if self._must_delete or self._must_expire or self._check_from is not None:
@@ -405,7 +408,9 @@ class Dispatcher:
             self._end_unknown_claims(tx, unknown)
             self._roster.remove(tx, dead)
             if self._django:
-                self._django.declarations.reconcile(tx, self._id, is_starting=not self._lease_until)
+                self._django.declarations.reconcile(tx, self._id)
+        if self._django:
+            self._django.declarations.on_committed()
         if revoked := {claim for claim in self._held - self._revoked if not stored.get(claim)}:
             self._revoked |= revoked
             self._host.submit(partial(self._local.revoke, revoked))

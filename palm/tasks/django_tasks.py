@@ -6,27 +6,29 @@ rate is skipped, at a cost that does not depend on how many of its tasks wait.
 
 from __future__ import annotations
 
-import json
+import heapq
+from collections import deque
 from functools import partial
-from math import floor, inf
-from typing import Callable, Collection, NamedTuple, Sequence
+from math import inf
+from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core.limits import WINDOW_BYTES
 from palm.errors import HandlerFailed, PalmError
-from palm.ports.journal import Row
+from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
-from palm.runtime.user_code.declarations.options import Options
 from palm.tasks.claims import Claims
-from palm.tasks.declared_schedules import Declarations
+from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
+from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.records import Lane
-from palm.tasks.table import DISPATCHER_TIMEOUT_S
 from palm.tasks.transaction import TaskTransaction
 
-IMPORT_POLL_S = 0.02
-CATCH_UP_S = 0.1
-"""How late a rate-limited task may be claimed without that delaying the next one."""
+CHILD_POLL_S = 0.05
+"""How often to look for the child process of a task that later ones are waiting for."""
+
+SKIPPED_POLL_S = 0.5
+"""The same for a task that later ones may overtake."""
 
 NOT_DEPLOYED = "TaskNotDeployed"
 """The kind of the error with which a worker asks for another try, because it cannot import the task yet."""
@@ -38,86 +40,131 @@ _OF_LANE = "FROM palm_tasks WHERE namespace = ? AND server = ? AND queue = ? AND
 
 
 class DjangoProject(NamedTuple):
-    """The settings and callbacks that a dispatcher reads from the attribute `_palm_project` of a worker's function.
+    """The settings that a dispatcher reads from the attribute `_palm_project` of a worker's function.
 
     Attributes:
-        options_for: The function's `Options.for_payload`. The `label` is empty for a task that cannot be imported.
-        declarations: The schedules in the settings.
-        on_killed: Receives the id of a task whose process was killed or has crashed, once the journal shows that.
+        alias: The entry in `TASKS`.
+        schedules: The dotted name of each schedule's task. The child that loads a task returns its schedules.
     """
 
-    options_for: Callable[[bytes], Options]
-    declarations: Declarations
-    on_killed: Callable[[str], None]
+    alias: str
+    schedules: Mapping[str, str]
 
 
 class DjangoTasks:
-    """Runs on the dispatcher's thread, which must never wait for the project's code, such as an import."""
+    """Create it on the instance's event loop. Its methods run on the dispatcher's thread, which `wake` wakes."""
 
-    def __init__(self, project: DjangoProject, instance: ServerInstance, claims: Claims) -> None:
-        self.declarations = project.declarations
-        self._project = project
+    def __init__(
+        self, project: DjangoProject, instance: ServerInstance, claims: Claims, wake: Callable[[], None]
+    ) -> None:
+        assert instance.invoker.named is not None
+        self.declarations = Declarations(project.alias, project.schedules)
+        self.children = instance.invoker.named
         self._instance = instance
         self._claims = claims
-        self._options: dict[str, Options | None] = {}
-        """The options of each name, or None while its task is being imported."""
-        self._next_start: dict[str, float] = {}
+        self._wake = wake
+        self._rates = Rates(instance.name)
+        self._loaded_schedules: deque[DeclaredSchedule] = deque()
+        self._awaited_until: dict[Lane, float] = {}
+        """The lanes whose next task is waiting for a child process. Those of lower priority wait too."""
+        for name in sorted(set(project.schedules.values())):
+            self.children.preload(name, self._on_loaded)
+
+    def _on_loaded(self, schedules: Sequence[DeclaredSchedule]) -> None:
+        self._loaded_schedules.extend(schedules)
+        self._wake()
+
+    def add_schedules(self) -> bool:
+        """Declare the schedules whose tasks a child has loaded. Returns whether there were any."""
+        count = len(self._loaded_schedules)
+        for _ in range(count):
+            self.declarations.add(self._loaded_schedules.popleft())
+        return count > 0
 
     def claim(self, tx: TaskTransaction, lane: Lane, first: int, count: int) -> tuple[list[Claim], int, float]:
-        """Claim up to `count` of the oldest tasks that may start, from row number `first` on.
+        """Claim up to `count` of the oldest tasks that would start at once, from row number `first` on.
 
         Returns the claims, the next `first`, and the time from which the lane may have more such tasks.
         """
-        head = self._claims.select_ready(tx, "number, name", lane, first, count)
+        self._awaited_until.pop(lane, None)
+        for other, until in self._awaited_until.items():
+            if other.queue.priority > lane.queue.priority and until > tx.now:
+                return [], first, tx.now + CHILD_POLL_S
+        head = self._claims.select_ready(tx, "number, name, crashes", lane, first, count)
         if not head:
             return [], first, inf
         sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
         paused = {target for (target,) in tx.execute(sql, [tx.namespace])}
-        options = [self._options_of(name) if name and name not in paused else None for _, name in head]
-        if all(one is not None and not one.rate for one in options):
-            is_in_head = f"number IN ({', '.join(str(number) for number, _ in head)})"
-            claims = self._claims.claim(tx, lane, first, len(head), WINDOW_BYTES, is_in_head)[0]
+        tasks = [Wanted(name, crashes > 0) for _, name, crashes in head]
+        is_plain = all(task.name and task.name not in paused and not self._rate_of(task.name) for task in tasks)
+        if is_plain and self.children.can_start(tasks):
+            claims = self._claim(tx, lane, [number for number, _, _ in head])
             more_at = tx.now if len(head) == count or len(claims) < len(head) else inf
             return claims, claims[-1].number + 1 if claims else first, more_at
-        # The workers share each rate. They are counted in the journal, because they need not share a registry.
-        sql = "SELECT COUNT(*) FROM palm_dispatchers WHERE namespace = ? AND server = ? AND seen_at > ?"
-        workers = max(1, tx.execute(sql, [tx.namespace, self._instance.name, tx.now - DISPATCHER_TIMEOUT_S])[0][0])
-        chosen, more_at = self._choose(tx, lane, count, paused, workers)
-        claims = []
-        for number, name in chosen:
-            claims += self._claims.claim(tx, lane, number, 1, WINDOW_BYTES, "number = ?", number)[0]
-            if (one := self._options[name]) and one.rate:
-                self._next_start[name] = self._start_of(name, tx.now) + workers / one.rate
+        chosen, more_at = self._choose(tx, lane, count, paused)
+        claims = [claim for number in chosen for claim in self._claim(tx, lane, [number])]
         return claims, head[0][0], more_at
 
-    def _choose(
-        self, tx: TaskTransaction, lane: Lane, count: int, paused: Collection[str], workers: int
-    ) -> tuple[list[Row], float]:
-        """Lock the oldest tasks that may start. Returns their numbers and names, and the time to look again."""
+    def _claim(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
+        is_listed = f"number IN ({', '.join(map(str, numbers))})"
+        return self._claims.claim(tx, lane, numbers[0], len(numbers), WINDOW_BYTES, is_listed)[0]
+
+    def _rate_of(self, name: str) -> float:
+        options = self.children.options_of(name)
+        return options.rate if options else 0.0
+
+    def _choose(self, tx: TaskTransaction, lane: Lane, count: int, paused: Collection[str]) -> tuple[list[int], float]:
+        """Lock the oldest tasks that may start, and have children prepared for those that lack one. Returns the row
+        numbers, and the time to look again.
+        """
         more_at = tx.now if self._add_names(tx, "AND state = 'ready' ORDER BY number") else inf
-        values, heads, chosen = [tx.namespace, self._instance.name, lane.key], [(0, "")], list[Row]()
-        while rows := tx.execute(
-            f"SELECT number, name {_OF_LANE} AND name > ? ORDER BY name, number LIMIT 1", [*values, heads[-1][1]]
-        ):
-            heads += rows
-        for first, name in sorted(head for head in heads[1:] if head[1] not in paused):
-            if len(chosen) == count and first > chosen[-1][0]:
-                break
-            if (options := self._options_of(name)) is None:  # no later task may overtake it
-                return [row for row in chosen if row[0] < first], tx.now + IMPORT_POLL_S
-            start = self._start_of(name, tx.now)
-            allowed = min(count, floor((tx.now - start) * options.rate / workers) + 1) if options.rate else count
-            if allowed <= 0:
+        values = [tx.namespace, self._instance.name, lane.key]
+        heads = [head for head in self._first_of_each_name(tx, values) if head[1] not in paused]
+        heapq.heapify(heads)
+        numbers, starting, awaited, skipped = list[int](), list[Wanted](), list[Wanted](), list[Wanted]()
+        while heads and len(starting) + len(awaited) < count:
+            number, name = heapq.heappop(heads)
+            rate = self._rate_of(name)
+            if rate and (start := self._rates.next_start(tx, name, rate)) > tx.now:
                 more_at = min(more_at, start)
                 continue
-            sql = f"SELECT number, name {_OF_LANE} AND name = ? AND holder IS NULL ORDER BY number LIMIT ?"
-            chosen = sorted(chosen + tx.execute(f"{sql} {tx.skip_locked}", [*values, name, allowed]))[:count]
-        return chosen, tx.now if chosen else more_at
+            # Once a task that has crashed finds no child, look only for those of its name that have not crashed.
+            also = "AND crashes = 0" if skipped.count(Wanted(name, True)) >= count else ""
+            sql = f"SELECT number, crashes {_OF_LANE} AND name = ? AND number >= ? AND holder IS NULL {also}"
+            if not (rows := tx.execute(f"{sql} ORDER BY number LIMIT 1 {tx.skip_locked}", [*values, name, number])):
+                continue
+            [(found, crashes)] = rows
+            if found > number:
+                heapq.heappush(heads, (found, name))
+                continue
+            task = Wanted(name, crashes > 0)
+            if not awaited and self.children.can_start([*starting, task]):
+                if rate and not self._rates.spend(tx, name, rate):
+                    more_at = min(more_at, tx.now + CHILD_POLL_S)
+                    continue
+                numbers.append(number)
+                starting.append(task)
+            elif self.children.is_awaited(task):
+                awaited.append(task)
+            else:
+                skipped.append(task)
+                if not crashes:
+                    continue
+            heapq.heappush(heads, (number + 1, name))
+        if awaited:
+            self._awaited_until[lane] = tx.now + SKIPPED_POLL_S
+        if awaited or skipped:
+            more_at = min(more_at, tx.now + (CHILD_POLL_S if awaited else SKIPPED_POLL_S))
+            self._instance.host.submit(partial(self.children.prepare, [*starting, *awaited, *skipped]))
+        return numbers, tx.now if numbers else more_at
 
-    def _start_of(self, name: str, now: float) -> float:
-        """Return the time at which the rate lets the next task of this name start."""
-        start = self._next_start.get(name, now)
-        return start if start >= now - CATCH_UP_S else now
+    def _first_of_each_name(self, tx: TaskTransaction, values: Sequence[str]) -> list[tuple[int, str]]:
+        """Return the row number of each name's oldest ready task. This costs one index lookup for each name."""
+        heads = [(0, "")]
+        sql = f"SELECT number, name {_OF_LANE} AND name > ? ORDER BY name, number LIMIT 1"
+        while rows := tx.execute(sql, [*values, heads[-1][1]]):
+            heads += rows
+        return heads[1:]
 
     def name_stored_tasks(self, tx: TaskTransaction) -> None:
         """Give names to some of the tasks that release 0.4.0 has stored."""
@@ -146,29 +193,18 @@ class DjangoTasks:
         return outcome
 
     def is_at_most_once(self, claim: Claim) -> bool:
-        options = self._options.get(task_name(claim.lane.queue.text, claim.payload))
+        options = self.children.options_of(_name_of(claim))
         return options is not None and options.at_most_once
 
     def on_stored(self, outcomes: Sequence[Outcome]) -> None:
         """Tell the project about the tasks that could not report their own end."""
         for outcome in outcomes:
             if isinstance(outcome, Crashed) or (isinstance(outcome, Failed) and not is_raised_by_task(outcome.error)):
-                self._call(partial(self._project.on_killed, outcome.claim.id))
+                self._instance.host.submit(partial(self.children.report_end, _name_of(outcome.claim), outcome.claim.id))
 
-    def _options_of(self, name: str) -> Options | None:
-        """Return a name's options, or None if they are not known yet. Tries again for a task that was missing."""
-        if name not in self._options or ((known := self._options[name]) and not known.label):
-            self._options.setdefault(name, None)
-            self._call(partial(self._import, name))
-        return self._options[name]
 
-    def _import(self, name: str) -> None:
-        self._options[name] = self._project.options_for(json.dumps({"task": name}).encode())
-
-    def _call(self, function: Callable[[], None]) -> None:
-        """Call the project's code on the instance's main thread."""
-        executor = self._instance.invoker.executor
-        self._instance.host.submit(partial(executor.execute, "run", lambda _: function(), [None], lambda _: None))
+def _name_of(claim: Claim) -> str:
+    return task_name(claim.lane.queue.text, claim.payload)
 
 
 def is_raised_by_task(error: PalmError) -> bool:

@@ -15,7 +15,7 @@ from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core import event
 from palm.core.effect import Abandon, Invoke, Withdraw
-from palm.core.message import Batch, Header, JobId, Payload, Split, Status, effective_priority_of
+from palm.core.message import Batch, Death, Header, JobId, Payload, Peer, Split, Status, effective_priority_of
 from palm.payloads.declared import StringForm, convert
 from palm.runtime.run_queue import SlotRequest
 from palm.runtime.server_instance import ServerInstance
@@ -252,7 +252,7 @@ class LocalRunner:
         if any(claim.limit for claim in claims):
             state.in_order_until = now + IN_ORDER_NS
         state.pace.add(len(claims), now)
-        for tries, group in groupby(claims, lambda claim: claim.failed_tries):
+        for (tries, _), group in groupby(claims, lambda claim: (claim.failed_tries, claim.crashes)):
             invokes.append(self._invoke_for(state, list(group), tries, lease_until))
             self._host.call_at(now + START_NS, partial(self._withdraw, state, invokes[-1].invoke_id, START_NS))
         if len(claims) > state.messages(slots):
@@ -269,6 +269,7 @@ class LocalRunner:
         if expiries := [claim.start_by for claim in claims if claim.start_by is not None]:
             start_by = min(start_by, self._host.now() + int(min(expiries) * 1e9) - self._host.wall())
         batch = Batch(state.header(start_by=start_by), 0, sequences, payloads, tries=tries, metadata=metadata)
+        batch.deaths = (Death(self._instance.name, Peer("")),) * claims[0].crashes  # for a shared child process
         return Invoke(next(self._invoke_ids), batch, None)
 
     def _withdraw(self, state: _LaneState, invoke_id: int, waited_ns: int) -> None:

@@ -11,9 +11,9 @@ import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from math import inf
-from typing import Collection, Iterable, Mapping
+from typing import Collection, Iterable, Iterator, Mapping
 
 from palm.core.pickling import accept_older_pickles
 from palm.core.text.names import BUILT_IN
@@ -255,18 +255,44 @@ def next_firing(cron: str, timezone: str, after: float) -> float:
 
     if not isinstance(cron, str):
         raise BadRequest(f"the schedule {cron!r:.80} is not a cron expression, such as '0 3 * * *'")
+    expression, zone = _NICKNAMES.get(cron.strip(), cron), _zone(timezone)
+    now = datetime.fromtimestamp(after, zone)
     try:
-        firings = CronSim(_NICKNAMES.get(cron.strip(), cron), datetime.fromtimestamp(after, _zone(timezone)))
+        firings = CronSim(expression, now)
     except CronSimError as error:
         raise BadRequest(
             f"the schedule {cron!r:.80} is not a valid cron expression ({str(error).lower()}): "
             "write minute, hour, day of month, month and day of week, as in '0 3 * * *'"
         ) from None
+    passes = [firings] if _is_fixed_time(expression) else _unadjusted_firings(expression, now)
     # When daylight saving time ends, an hour repeats, and a later local time can be in the past. Compare timestamps.
-    for firing in firings:
-        if firing.timestamp() > after:
-            return firing.timestamp()
-    raise BadRequest(f"the schedule {cron!r:.80} never fires")
+    first = min(next((at for at in map(datetime.timestamp, times) if at > after), inf) for times in passes)
+    if first == inf:
+        raise BadRequest(f"the schedule {cron!r:.80} never fires")
+    return first
+
+
+def _is_fixed_time(expression: str) -> bool:
+    """Whether cronsim moves a time that the clocks skip, and fires a repeated one only once."""
+    fields = expression.split()
+    return len(fields) == 5 and not fields[0].startswith("*") and not fields[1].startswith("*")
+
+
+def _unadjusted_firings(expression: str, now: datetime) -> list[Iterator[datetime]]:
+    """Return the matching times that the clocks show: those that they show first, and those that they show last.
+
+    In a time zone, cronsim steps by whole hours, which skips times after a change of half an hour.
+    """
+    from cronsim import CronSim
+
+    def shown_times(start: datetime, fold: int) -> Iterator[datetime]:
+        for local in CronSim(expression, start.replace(tzinfo=None)):
+            at = local.replace(tzinfo=now.tzinfo, fold=fold)
+            if datetime.fromtimestamp(at.timestamp(), now.tzinfo) == at:
+                yield at
+
+    repeated_s = now.replace(fold=1).timestamp() - now.timestamp()
+    return [shown_times(now, 0), shown_times(now - timedelta(seconds=repeated_s), 1)]
 
 
 def timezone_name(timezone: str | tzinfo) -> str:

@@ -31,6 +31,11 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
+def test_model() -> None:
+    variables = {"PYTHONPATH": str(HERE.parents[1]), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
+    run_pytest(HERE.parents[1], "--noconftest", "-p", "tests.support.rare_states", str(HERE / "model.py"), **variables)
+
+
 def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytest_django(postgres_url: str) -> None:
     """The three files share a process, and so the simulator's PostgreSQL server. Only the last creates a database."""
     url, files = urlsplit(postgres_url), ("bank", str(HERE / "simulated_services.py"), str(HERE / "marked_tests.py"))

@@ -12,7 +12,9 @@ import pytest
 
 import palm
 from palm import DeadLettered, FateUnknown, HandlerFailed, RegisteredServer
+from palm.runtime.children.server import FUNCTION_MARK
 from palm.runtime.user_code.declarations.options import Options, options_of, set_options
+from palm.runtime.user_code.process_context import context_of
 from palm.testing import simulate
 
 
@@ -95,24 +97,38 @@ def test_process_with_a_hung_call_is_replaced_after_its_other_calls_have_finishe
         assert max(running for _, running in client.map([1.0] * 16, Shared.work)) == 8
 
 
-def options_for(payload: bytes) -> Options:
-    """A message that begins with "timed" has a timeout and one retry. Any other runs in the shared process."""
-    if payload.startswith(b"timed"):
-        return Options(process=True, timeout_ns=2 * 10**9, retries=1, retry_on=(TimeoutError,), label="timed")
-    return Options(process=True, shares_process=True, runs_to_completion=True)
+def name_of(payload: bytes) -> str:
+    return payload.split()[0].decode()
+
+
+class Catalog:
+    """The task "timed" has a timeout and one retry. Any other runs in the shared process."""
+
+    start_ns = 0
+
+    def load(self, name: str) -> tuple[Options, None]:
+        if name == "timed":
+            return Options(process=True, timeout_ns=2 * 10**9, retries=1, retry_on=(TimeoutError,), label=name), None
+        return Options(process=True, shares_process=True, runs_to_completion=True, label=name), None
+
+    def options_for(self, payload: bytes) -> Options:
+        return self.load(name_of(payload))[0]
 
 
 class Mixed(RegisteredServer):
+    _palm_catalog = Catalog()
+
     def on_start(self) -> None:
         self.started_at = time.time()
         self.finished = 0
 
     def run(self, payload: bytes) -> tuple[float, int]:
+        context_of(self).mark(FUNCTION_MARK)
         time.sleep(float(payload.split()[1]))
         self.finished += 1
         return self.started_at, self.finished
 
-    set_options(run, Options(process=True, concurrency=3, for_payload=options_for))
+    set_options(run, Options(process=True, concurrency=3, name_of=name_of))
 
 
 def test_timeout_of_one_message_never_ends_the_process_that_the_others_share() -> None:

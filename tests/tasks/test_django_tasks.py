@@ -12,8 +12,10 @@ from itertools import pairwise
 import pytest
 
 import palm
+from palm.runtime.children.server import FUNCTION_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
-from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
+from palm.runtime.user_code.process_context import context_of
+from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
 from palm.testing import Simulation
@@ -40,14 +42,30 @@ class TaskNotDeployed(palm.Retry):
     pass
 
 
-def options_for(payload: bytes) -> Options:
-    name = json.loads(payload)["task"]
-    return replace(OPTIONS.get(name, SHARED), label=name)
+def name_of(payload: bytes) -> str:
+    return json.loads(payload)["task"]
+
+
+class Catalog:
+    start_ns = 0
+
+    def __init__(self, schedules: list[DeclaredSchedule]) -> None:
+        self.schedules = schedules
+
+    def load(self, name: str) -> tuple[Options, list[DeclaredSchedule]]:
+        return self.options_for(payload(name)), [one for one in self.schedules if name_of(one.task.payload) == name]
+
+    def options_for(self, payload: bytes) -> Options:
+        return replace(OPTIONS.get(name_of(payload), SHARED), label=name_of(payload))
+
+    def on_killed(self, id: str) -> None:
+        KILLED.append(id)
 
 
 def worker() -> palm.RegisteredServer:
     class Worker(palm.RegisteredServer):
         def run(self, payload: bytes) -> None:
+            context_of(self).mark(FUNCTION_MARK)
             name = json.loads(payload)["task"]
             STARTS.append((time.time(), name, self.message.id))
             time.sleep(5 if name == "shop.hung" else 0.01)
@@ -58,13 +76,14 @@ def worker() -> palm.RegisteredServer:
             if name == "shop.late":
                 raise TaskNotDeployed(delay=1) if len(STARTS) <= 10 else ConnectionError()
 
-        set_options(run, replace(SHARED, concurrency=2, for_payload=options_for))
+        set_options(run, replace(SHARED, concurrency=2, name_of=name_of))
 
     schedules = [
         DeclaredSchedule(name, "* * * * * *", "UTC", request_for("django.run"), NewTask("", "-", payload(task)), True)
         for name, task in DEPLOYED.items()
     ]
-    Worker.run._palm_project = DjangoProject(options_for, Declarations("default", schedules), KILLED.append)
+    Worker.run._palm_project = DjangoProject("default", dict(DEPLOYED))
+    Worker._palm_catalog = Catalog(schedules)
     return Worker()
 
 

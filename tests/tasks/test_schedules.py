@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from itertools import product
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -30,6 +31,25 @@ def test_daily_time_that_occurs_twice_fires_once() -> None:
     expected = ["25 02:30+0200", "26 02:30+0100"]
     assert firings("30 2 * * *", "Europe/Madrid", "2026-10-25T00:00+02:00", 2) == expected
     assert firings("30 2 * * *", "Europe/Madrid", "2026-10-25T02:10+01:00", 1) == expected[1:]
+
+
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        ("Australia/Lord_Howe", "2024-10-05"),
+        ("Australia/Lord_Howe", "2024-04-06"),
+        ("America/Sao_Paulo", "2018-11-03"),  # at midnight
+        ("Pacific/Chatham", "2024-04-06"),  # at 03:45
+        ("Antarctica/Troll", "2024-10-26"),  # by two hours
+    ],
+)
+def test_unadjusted_schedule_fires_whenever_the_clock_shows_its_time(zone: str, day: str) -> None:
+    start = datetime.fromisoformat(day).replace(tzinfo=ZoneInfo(zone)).timestamp()
+    shown = {at: datetime.fromtimestamp(at, ZoneInfo(zone)) for at in range(int(start), int(start) + 4 * 86_400, 900)}
+    for hour, minute in product([0, 1, 2, 3, 4, 23, "*"], [0, 30, 45]):
+        expected = [at for at, local in shown.items() if local.minute == minute and hour in (local.hour, "*")]
+        for after in [at for at in shown if at < expected[-1]][60:130:3]:
+            assert next_firing(f"0 {minute} {hour} * * *", zone, after) == next(at for at in expected if at > after)
 
 
 def test_hourly_schedule_fires_every_hour_across_both_changes() -> None:

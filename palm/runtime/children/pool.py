@@ -19,6 +19,7 @@ from palm.ports.child import Child, ChildConfig, MarkCallback, ProgressCallback,
 from palm.ports.host import Host
 from palm.runtime.children.concurrent_call import CLEANUP_NS, NOTICE_CANCELLATION_NS, ConcurrentCall
 from palm.runtime.children.queue import ChildBatch
+from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.logs.ring import RING, LogRing, store_record
 from palm.runtime.polling import wait_until
 from palm.runtime.user_code.results.routing import ResultStream
@@ -32,6 +33,9 @@ START_TIMEOUT_FACTOR = 3
 process has taken to start so far. A child process is killed if it has not started within that timeout or
 `START_TIMEOUT_NS`, whichever is longer.
 """
+
+STARTS_BEFORE_FALLBACK = 2
+"""How many first children must fail before the fallback is used. One may have been unlucky."""
 
 POLL_INTERVAL_NS = 5_000_000
 
@@ -97,15 +101,15 @@ class ChildPool:
         self.marks: MarkCallback = marks or (lambda name, header, sequence: None)
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self.on_progress = on_progress
-        self._members: dict[_PooledChild, None] = {}
+        self._members: dict[PooledChild, None] = {}
         """The child processes that are running or starting."""
-        self._idle: list[_PooledChild] = []
+        self.idle: list[PooledChild] = []
         """The child processes that have finished starting and have no work."""
         self._waiting: deque[ChildBatch] = deque()
         """Batches of calls that are waiting for an idle child process."""
-        self._shared: _PooledChild | None = None
+        self._shared: PooledChild | None = None
         """The shared child process, which runs all calls that are allowed to run concurrently in one process. None if
-        no such call is running, unless the process is reserved for them.
+        no such call is running.
         """
         self._waiting_concurrent: deque[ChildBatch] = deque()
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
@@ -119,12 +123,35 @@ class ChildPool:
         """The timeout for starting a child process (ns). The value is 0 until the pool's first child process has
         started. The start timeout doubles whenever a child process exceeds it.
         """
-        self._closing = False
+        self.is_closing = False
         """Whether the pool is closing, so that no more child processes are started."""
         self.start_error = ""
         """The error from the most recent failure to start a child process. It is reset to "" when a child process
         starts successfully.
         """
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when a child process has become idle or has exited."""
+        self.fallback: StartChild | None = None
+        """Starts a stand-in that runs in this process, if the first child processes fail to start."""
+        self.own_start_ns = 0
+        """How long this process took to load the program."""
+        self.is_in_process = False
+
+    @property
+    def members(self) -> list[PooledChild]:
+        return list(self._members)
+
+    def take(self, member: PooledChild) -> None:
+        """Keep a child process for the caller, who gives it work or returns it with `on_idle`."""
+        if member in self.idle:
+            self.idle.remove(member)
+
+    def start_spares(self, count: int) -> None:
+        """Start child processes until `count` are starting."""
+        starting = sum(not member.was_ready for member in self._members)
+        if not (self._is_backing_off or self.is_closing or self.is_in_process):
+            for _ in range(count - starting):
+                self._start_child()
 
     def run(self, work: ChildBatch) -> None:
         """Queue a batch of calls for the next idle child process. Calls that are allowed to run concurrently all go to
@@ -146,16 +173,40 @@ class ChildPool:
         """
         if not self._members:
             self._start_child()
-        await wait_until(self._host, lambda: self._idle or self.start_error, POLL_INTERVAL_NS)
+        if self.fallback is not None:
+            await self._fall_back_unless_started(self.fallback)
+        await wait_until(self._host, lambda: self.idle or self.start_error, POLL_INTERVAL_NS)
         return self.start_error
+
+    async def _fall_back_unless_started(self, fallback: StartChild) -> None:
+        """A start-up that cannot run twice either fails, or waits forever for a lock that this process holds."""
+        timeout_ns = START_TIMEOUT_NS + START_TIMEOUT_FACTOR * self.own_start_ns
+        await wait_until(
+            self._host, lambda: self.idle or self._failed_starts >= STARTS_BEFORE_FALLBACK, POLL_INTERVAL_NS, timeout_ns
+        )
+        if self.idle:
+            return
+        self._start, self.is_in_process = fallback, True
+        for member in (stuck := self.members):
+            member.kill_reason = f"took {timeout_ns / 1e9:.0f} s and was killed"
+            member.child.kill()
+        await wait_until(self._host, lambda: not self._members.keys() & stuck, POLL_INTERVAL_NS)
+        cause, failed_starts = self.start_error, self._failed_starts
+        await wait_until(self._host, lambda: self.idle or self._failed_starts > failed_starts, POLL_INTERVAL_NS)
+        if self.idle:
+            self._warn(
+                f"{self._config.server} runs its tasks in its own process, because a child process {cause}. Timeouts "
+                "have no effect, and a task that crashes or holds the GIL stops the others. To get child processes, "
+                "make the project's start-up safe to run twice"
+            )
 
     async def aclose(self, timeout: int) -> None:
         """Stop all child processes. Busy processes are killed immediately. Idle processes are asked to exit, and are
         killed if they have not done so after `timeout` ns.
         """
-        self._closing = True
+        self.is_closing = True
         for member in list(self._members):
-            if member in self._idle or (member.is_reserved and not member.calls):
+            if member in self.idle or (member.is_reserved and not member.calls):
                 member.child.end()
             else:
                 member.child.kill()
@@ -165,16 +216,13 @@ class ChildPool:
         await wait_until(self._host, lambda: not self._members, POLL_INTERVAL_NS)
 
     def _dispatch(self) -> None:
-        if self._waiting_concurrent and self._shared is None and self._idle:
-            self._shared = self._idle.pop(0)
+        if self._waiting_concurrent and self._shared is None and self.idle:
+            self._shared = self.idle.pop(0)
         while self._waiting_concurrent and self._shared is not None:
             self._shared.start_call(self._waiting_concurrent.popleft())
-        while self._waiting and self._idle:
-            self._idle.pop().assign(self._waiting.popleft())
-        starting = sum(not member.was_ready for member in self._members)
-        if not self._is_backing_off and not self._closing:
-            for _ in range(len(self._waiting) + bool(self._waiting_concurrent) - starting):
-                self._start_child()
+        while self._waiting and self.idle:
+            self.idle.pop().assign(self._waiting.popleft())
+        self.start_spares(len(self._waiting) + bool(self._waiting_concurrent))
 
     def watch_long_calls(self) -> None:
         """Start a periodic check for long-running calls. The check stops when no child process is busy."""
@@ -208,7 +256,7 @@ class ChildPool:
         if self._is_watching:
             self._host.call_at(now + RECLAIM_AFTER_NS, self._check_long_calls)
 
-    def _check_concurrent_calls(self, member: _PooledChild, long_call_cutoff: int) -> None:
+    def _check_concurrent_calls(self, member: PooledChild, long_call_cutoff: int) -> None:
         for call in member.calls:
             call.stop_if_unwanted(long_call_cutoff)
         if any(call.is_hung for call in member.calls):
@@ -218,13 +266,13 @@ class ChildPool:
                 member.kill()
 
     def _start_child(self) -> None:
-        member = _PooledChild(self)
+        member = PooledChild(self)
         self._members[member] = None
         member.child = self._start(self._config, member)
         timeout_ns = self._start_timeout_ns or START_TIMEOUT_NS
         self._host.call_at(self._host.now() + timeout_ns, lambda: self._on_start_timeout(member, timeout_ns))
 
-    def _on_start_timeout(self, member: _PooledChild, timeout_ns: int) -> None:
+    def _on_start_timeout(self, member: PooledChild, timeout_ns: int) -> None:
         """Handle a child process that is still not ready `timeout_ns` nanoseconds after it was started."""
         if member not in self._members or member.was_ready:
             return
@@ -241,7 +289,7 @@ class ChildPool:
     def _end_backoff(self) -> None:
         self._is_backing_off = False
         self._dispatch()
-        if not self._members and not self._closing:
+        if not self._members and not self.is_closing:
             self._start_child()  # no work is waiting, because it was handed to other instances
 
     def _return_waiting_work(self) -> None:
@@ -255,7 +303,7 @@ class ChildPool:
 
     # -- called by children -------------------------------------------------------------------------------------------
 
-    def on_ready(self, member: _PooledChild) -> None:
+    def on_ready(self, member: PooledChild) -> None:
         was_unable = self.start_error != ""
         self._failed_starts, self.start_error = 0, ""
         self._slowest_start_ns = max(self._slowest_start_ns, self._host.now() - member.active_at)
@@ -264,25 +312,28 @@ class ChildPool:
         if was_unable:
             self._on_start_result("")
 
-    def on_idle(self, member: _PooledChild) -> None:
-        self._idle.append(member)
+    def on_idle(self, member: PooledChild) -> None:
+        self.idle.append(member)
         self._dispatch()
+        self.on_change()
 
-    def on_last_call_ended(self, member: _PooledChild) -> None:
+    def on_last_call_ended(self, member: PooledChild) -> None:
         if member.is_reserved:
+            self._host.call_soon(self.on_change)
             return
         if self._shared is member:
             self._shared = None
-        self._idle.insert(0, member)  # first in line for concurrent calls, and last for other work
+        self.idle.insert(0, member)  # first in line for concurrent calls, and last for other work
         self._dispatch()
 
-    def on_child_exited(self, member: _PooledChild, cause: str) -> None:
+    def on_child_exited(self, member: PooledChild, cause: str) -> None:
         del self._members[member]
+        member.exit_cause = cause
         if self._shared is member:
             self._shared = None
-        if member in self._idle:
-            self._idle.remove(member)
-        if self._closing:
+        if member in self.idle:
+            self.idle.remove(member)
+        if self.is_closing:
             return
         assignments = [call.work for call in member.calls] if member.work is None else [member.work]
         name = f"{self._config.server}: child {member.child.name}"
@@ -294,18 +345,20 @@ class ChildPool:
             self._is_backing_off = True
             self._host.call_at(self._host.now() + delay_ns, self._end_backoff)
             self._return_waiting_work()
+            self.on_change()
             return
         activity = f" while it ran {', '.join(sorted({work.function for work in assignments}))}" if assignments else ""
         self._warn(f"{name} {cause}{activity}" + ", because its result is no longer needed" * member.was_killed)
         if assignments and not self._members:
             self._start_child()  # for the remaining work
         member.withdraw_unstarted()
+        self.on_change()
         for work in assignments:
             work.on_done(f"{member.child.name} {cause}")
         self._return_waiting_work()
 
 
-class _PooledChild:
+class PooledChild:
     """The pool's record of one child process and its current work. Implements `palm.ports.child.Parent`."""
 
     child: Child
@@ -323,6 +376,7 @@ class _PooledChild:
         """The reason why the pool killed the child process. This reason is reported instead of the process's exit
         status.
         """
+        self.exit_cause = ""
         self.was_ready = False
         """Whether the child process has finished starting."""
         self.is_reserved = False
@@ -343,7 +397,6 @@ class _PooledChild:
         work.on_assigned(self.kill)
 
     def start_call(self, work: ChildBatch) -> None:
-        self.is_reserved = work.options.runs_to_completion
         self._pool.watch_long_calls()
         self.calls[ConcurrentCall(self.child, work, self._pool.now, self._on_call_end)] = None
 
@@ -423,7 +476,10 @@ class _PooledChild:
             call.is_cleaning_up |= (header.job, sequence) in call.messages
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
-        self._pool.marks(name, header, sequence)
+        if name not in (FUNCTION_MARK, OVERHEAD_MARK):
+            self._pool.marks(name, header, sequence)
+        elif self.work is not None:
+            self.work.restart_timer(is_function=name == FUNCTION_MARK)
 
     def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         self._pool.on_progress(fence, stage, value)

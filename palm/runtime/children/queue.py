@@ -39,6 +39,9 @@ runs several calls concurrently, any of their messages may be the cause. Each of
 isolation, in a child process of its own.
 """
 
+MAX_OVERHEAD_NS = 60_000_000_000
+"""The time limit of each step around a named task with a shorter timeout, such as calling a signal's receivers."""
+
 
 class Children(Protocol):
     """The pool of child processes, as a queue sees it."""
@@ -47,6 +50,10 @@ class Children(Protocol):
     def is_unable(self) -> bool: ...
 
     def run(self, work: ChildBatch) -> None: ...
+
+
+FindOptions = Callable[[Sequence[Any], Callable[[list[Options]], None]], None]
+"""Takes the payloads of a function with `Options.name_of`, and a callback for the options of their tasks."""
 
 
 class MessageGroup(Struct, eq=False):
@@ -84,11 +91,13 @@ class ChildQueue:
     Implements `palm.runtime.user_code.queues.context.CallQueue`.
     """
 
-    def __init__(self, context: CallContext, children: Children, name: str, options: Options) -> None:
+    def __init__(
+        self, context: CallContext, children: Children, name: str, options: Options, find: FindOptions | None = None
+    ) -> None:
         host, reporter = self.host, self.reporter = context.host, context.reporter
         self.outcomes = context.outcomes
         self._in_order = context.in_order
-        self._executor = context.executor
+        self._find_options = find
         self._options = options
         self.name = name
         self.batch = options.batch
@@ -113,12 +122,12 @@ class ChildQueue:
         """
 
     def submit(self, effect: Invoke) -> None:
-        if (for_payload := self._options.for_payload) is None:
+        if self._find_options is None:
             self.reporter.add(self.name, invocation := Invocation(effect, self.outcomes))
             self._enqueue(invocation)
         else:
             self.reporter.add(self.name, labelled := LabelledInvocation(effect, self.outcomes))
-            self._executor.execute(self.name, for_payload, effect.batch.payloads, partial(self._enqueue_each, labelled))
+            self._find_options(effect.batch.payloads, partial(self._enqueue_each, labelled))
 
     def _enqueue_each(self, invocation: LabelledInvocation, found: list[Options]) -> None:
         """Queue the batch's next messages, each with its own options."""
@@ -212,7 +221,7 @@ class ChildQueue:
         time is unknown.
         """
         options = self._options
-        if calls and took_ns and options.timeout_ns is None and not (options.shares_process or options.for_payload):
+        if calls and took_ns and options.timeout_ns is None and not options.shares_process:
             # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
             self._call_ns = min(took_ns // calls, self._call_ns + (self._call_ns >> 3))
             self._calls_per_batch = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._call_ns, 1)))
@@ -306,8 +315,13 @@ class ChildBatch:
         self.sizes = (
             None if queue.batch is None else _call_sizes(sum(len(group.indices) for group in groups), queue.batch)
         )
+        batch = groups[0].invocation.effect.batch
+        self.first_payload: Any = batch.payloads[groups[0].indices[0]]
+        self.is_claim = batch.header.start_by is not None
+        self.crashes = len(batch.deaths if self.is_claim else groups[0].deaths)
+        """How many processes have died while running the first message."""
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
-        self._is_isolated = options.shares_process and needs_isolation(groups[0].deaths)
+        self._is_isolated = options.shares_process and needs_isolation(range(self.crashes))
         self.is_concurrent = options.shares_process and not self._is_isolated
         """Whether this is a single call that may run concurrently with other calls in the same child process."""
         queue.isolated += self._is_isolated
@@ -333,11 +347,28 @@ class ChildBatch:
         """Called when a child process receives this batch of calls. The `kill` callback stops the work: it kills the
         child process or, if other calls share that process, interrupts only this call.
         """
-        timeout_ns = self.options.timeout_ns
-        if timeout_ns is not None:
-            self._timer = self._queue.host.call_at(
-                self._queue.host.now() + timeout_ns, lambda: self._on_timeout(timeout_ns, kill)
-            )
+        self._kill = kill
+        self.restart_timer(is_function=not self.options.label)  # a named task says when its function begins
+
+    def restart_timer(self, *, is_function: bool) -> None:
+        """Start the time limit of the function itself, or of a step before or after it."""
+        host, timeout_ns = self._queue.host, self.options.timeout_ns
+        if timeout_ns is None or not self._unfinished:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        limit_ns = timeout_ns if is_function else max(timeout_ns, MAX_OVERHEAD_NS)
+        self._timer = host.call_at(host.now() + limit_ns, partial(self._on_timeout, timeout_ns, self._kill))
+
+    def end_unstarted(self, dead_letter: str = "") -> None:
+        """Return the messages to their sender, or with a reason in `dead_letter`, fail them."""
+        queue = self._queue
+        outcome: Any = Status.CANCELLED
+        if dead_letter:
+            outcome = Lost(Status.DEAD_LETTERED, queue.outcomes.crash_failure(queue.name, dead_letter, 1))
+        for group in self._unfinished:
+            queue.reporter.finish_soon(group.invocation, group.indices, [outcome] * len(group.indices))
+        queue.on_batch_done(self._is_isolated)
 
     def _on_timeout(self, timeout_ns: int, kill: Callable[[], None]) -> None:
         queue, name = self._queue, self._queue.name

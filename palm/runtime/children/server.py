@@ -4,13 +4,16 @@ server object.
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
-from palm.core.message import Header
+from palm.core.message import Batch, Header, JobId, Peer
+from palm.core.route import Stage
 from palm.ports.child import ChildConfig, ChildMessages, ProgressCallback
 from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.functions import (
@@ -27,6 +30,41 @@ from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
 YieldCallback = Callable[[Header, int, int, bytes], None]
 CleanupCallback = Callable[[Header, int], None]
+
+FUNCTION_MARK, OVERHEAD_MARK = "palm: function", "palm: overhead"
+"""The marks with which a function that has `Options.name_of` says when the task itself begins and ends."""
+
+_QUESTION = -1 << 62
+"""The `invoke_id` of a question. It never travels between instances, so no client can ask one."""
+
+
+class Catalog(Protocol):
+    """The tasks of one process. A server whose function has `Options.name_of` has it as `_palm_catalog`."""
+
+    start_ns: int
+    """How long this process took to load the program."""
+
+    def load(self, name: str) -> tuple[Options | None, Any]:
+        """Import a task. Returns its options, or None if that fails, and a value for `NamedChildren.preload`."""
+        ...
+
+    def options_for(self, payload: bytes) -> Options:
+        """Return the options of a task that `load` has been called for."""
+        ...
+
+    def on_killed(self, id: str) -> None:
+        """Called when the process that ran this task was killed or has crashed. It must not raise."""
+        ...
+
+    def start_in_process(self) -> None:
+        """Do the part of the start-up that is usually left to child processes."""
+        ...
+
+
+def question(peer: Peer, name: str, id: str) -> ChildMessages:
+    """Return the message that makes a child call `Catalog.on_killed` for an id, or without one `Catalog.load`."""
+    header = Header(JobId(peer, 0, 0), (Stage("", ""),), 0)
+    return ChildMessages(_QUESTION, Batch(header, 0, [0], [pickle.dumps((name, id))]))
 
 
 class _ParentStream:
@@ -90,6 +128,7 @@ class ChildServer:
         function first sees that it is cancelled.
         """
         self._on_cleanup = on_cleanup
+        self._server: Any = server
         hooks = hooks_of(server)
         names = [name for name in config.functions if name not in hooks]
         methods = functions_of(server, names) if names else {}
@@ -106,12 +145,29 @@ class ChildServer:
         )
         self._runners = {name: self._runner(name, options) for name, options in self.options.items()}
 
+    @property
+    def catalog(self) -> Catalog:
+        catalog: Catalog = self._server._palm_catalog
+        return catalog
+
     def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
         """Call the named function once with these messages, and return an outcome for each message."""
-        if (for_payload := self.options[function].for_payload) is None:
+        if self.options[function].name_of is None:
             return self._runners[function].run(items)
-        payload: Any = items[0].invocation.effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
-        return self._runner(function, for_payload(payload)).run(items)
+        effect = items[0].invocation.effect
+        payload: Any = effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
+        if effect.invoke_id == _QUESTION:
+            return [self._answer(*pickle.loads(payload))]
+        return self._runner(function, self.catalog.options_for(payload)).run(items)
+
+    def _answer(self, name: str, id: str) -> bytes:
+        if id:
+            self.catalog.on_killed(id)
+            return b""
+        options, extra = self.catalog.load(name)
+        if options is not None:  # the parent would import a module to unpickle its exceptions
+            options = replace(options, retry_on=(TimeoutError,) * options.retries_timeouts)
+        return pickle.dumps((options, extra))
 
     def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
         """Convert messages from the parent process to `RunningMessage` objects. Each deadline is computed by adding the

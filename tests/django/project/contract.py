@@ -174,7 +174,8 @@ def test_neighbours_run_once_beside_timeouts_cancellations_and_a_held_gil_and_ou
         unrepeatable = jobs.wait_once.enqueue(once)
         until(lambda: runs(once))
         assert finished(jobs.fail.enqueue("crash")).errors[-1].exception_class is palm.DeadLettered
-        assert finished(unrepeatable).errors[-1].exception_class is palm.FateUnknown and len(runs(once)) == 1
+        Path(once).touch()
+        assert finished(unrepeatable).status == "SUCCESSFUL" and len(runs(once)) == 1
         assert finished(jobs.echo.enqueue()).status == "SUCCESSFUL"
 
 
@@ -210,6 +211,7 @@ def test_values_and_signals_of_a_successful_task(worker):
     [
         *[("chain", jobs.OutOfStock), ("group", ExceptionGroup), ("exit", SystemExit), ("result", TypeError)],
         *[("interrupt", KeyboardInterrupt), ("signal", KeyboardInterrupt), ("raise_signal", KeyboardInterrupt)],
+        ("imported kill", KeyboardInterrupt),
     ],
 )
 def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected):

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from os import kill
 from pathlib import Path
 
 from django.core.cache import cache
@@ -49,6 +50,8 @@ def fail(how):
         raise KeyboardInterrupt
     if how == "signal":
         os.kill(os.getpid(), signal.SIGTERM)
+    if how == "imported kill":
+        kill(os.getpid(), signal.SIGTERM)
     if how == "raise_signal":
         signal.raise_signal(signal.SIGINT)
     if how == "crash":

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 import palm.django
 from palm.django import statements
-from palm.django.backend import palm_backends, queues_of, schedules_of
+from palm.django.backend import palm_backends, queues_of, schedule_of
 from palm.django.connections import journal_url
 from palm.django.listing import STATE_OF, read_page
 from palm.django.tasks_api import InvalidTask, base, exceptions
@@ -123,7 +123,8 @@ def test_system_check_names_the_mistake(options, message, settings):
 def test_schedule_uses_the_projects_time_zone(settings):
     settings.TIME_ZONE = "Asia/Tokyo"
     settings.TASKS = {"default": PALM | {"OPTIONS": {"SCHEDULES": {"a": {"task": "jobs.echo", "cron": "@daily"}}}}}
-    assert [schedule.timezone for schedule in schedules_of(palm_backends()["default"])] == ["Asia/Tokyo"]
+    backend = palm_backends()["default"]
+    assert [schedule_of(backend, name).timezone for name in backend.options["SCHEDULES"]] == ["Asia/Tokyo"]
 
 
 def test_entries_never_share_a_server_and_the_default_worker_runs_what_release_0_4_ran(settings):

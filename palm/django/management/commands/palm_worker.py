@@ -7,26 +7,30 @@ import io
 import os
 import signal
 import sys
-import threading
+import time
+from functools import partial
 from typing import Any
 
+import psutil
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core import checks
+from django.core.management.base import BaseCommand, CommandError, SystemCheckError
 
 from palm.cli.logs import set_up_logging
 from palm.cli.options import endpoints, workers
 from palm.cli.run import add_serving_options, serve_or_supervise, supervise_servers
 from palm.cli.run_server_arguments import ServerSpec
 from palm.django import isolation
-from palm.django.backend import FUNCTION
+from palm.django.backend import FUNCTION, Backend, palm_backends
 from palm.django.connections import journal_url
 from palm.django.worker import choose_queues, prepare_connections, worker_class
 from palm.process.channel import supervisor_channel
+from palm.process.children import own_signal_listeners
 from palm.process.dev_registry import DevRegistry, start_private_registry
 from palm.process.launch import own_launch
 from palm.process.parent import end_with_parent
 from palm.process.program import Program, running_program
-from palm.process.stopping import SIGNALS, exit_on_sigterm_as_init
+from palm.process.stopping import exit_on_sigterm_as_init
 from palm.process.terminal import identify, print_json
 from palm.runtime.user_code.loading.script import current_interceptor
 
@@ -45,6 +49,19 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         add_serving_options(parser)
         parser.set_defaults(journal="", namespace=None)
 
+    def check(self, *arguments: Any, **options: Any) -> None:
+        """Leave the checks that import the project's views, and so its tasks, to the child processes."""
+        Backend._checks_import_tasks = False
+        try:
+            if current_interceptor() is not None:
+                super().check(*arguments, **options)
+                return
+            super().check(tags=sorted(checks.registry.registry.tags_available() - {checks.Tags.urls}))
+            if errors := [str(error) for backend in palm_backends().values() for error in backend.check()]:
+                raise SystemCheckError("\n".join(errors))
+        finally:
+            Backend._checks_import_tasks = True
+
     def handle(self, **options: Any) -> None:
         end_with_parent()
         exit_on_sigterm_as_init()
@@ -59,7 +76,9 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         separate_url = isolation.stand_in(backend.journal_url, backend.database) or backend.journal_url
         args.journal, args.namespace = separate_url or journal_url(backend.database), backend.namespace
         prepare_connections()
-        spec = ServerSpec(worker_class(backend, args.concurrency), backend.server_for(queue), (FUNCTION,))
+        check = partial(super().check, tags=[checks.Tags.urls]) if not args.skip_checks else lambda: None
+        server = worker_class(backend, args.concurrency, check, time.time() - psutil.Process().create_time())
+        spec = ServerSpec(server, backend.server_for(queue), (FUNCTION,))
         if (serve_as_child := current_interceptor()) is not None:
             _prepare_child(args, spec.name)
             serve_as_child(*spec)
@@ -104,12 +123,8 @@ def _fail_tasks_that_stop_their_process() -> None:
     """
     ignoring = signal.getsignal(signal.SIGTERM)
 
-    def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in ("os.kill", "os.killpg", "signal.pthread_kill"):
-            target, number = arguments
-            is_own = event == "signal.pthread_kill" or abs(target) in (0, os.getpid())
-            if is_own and number in SIGNALS and signal.getsignal(number) is ignoring:
-                raise KeyboardInterrupt(f"the task sent {signal.Signals(number).name} to its own process")
+    def on_sent(name: str) -> None:
+        if signal.getsignal(signal.Signals[name]) is ignoring:
+            raise KeyboardInterrupt(f"the task sent {name} to its own process")
 
-    sys.addaudithook(on_audit_event)
-    signal.raise_signal = lambda number: signal.pthread_kill(threading.get_ident(), number)  # the same, but audited
+    own_signal_listeners.append(on_sent)

@@ -52,12 +52,12 @@ class Options:
     """Whether a call in a child process continues after it is cancelled. With `shares_process`, the shared process runs
     nothing else, so PALM never has to kill it.
     """
-    for_payload: Callable[[bytes], Options] | None = None
-    """For a `process` function that stands for many others, such as a Django project's tasks, returns the options of
-    one message. They replace the function's own, except for `concurrency`. It may block, but must not raise.
+    name_of: Callable[[bytes], str] | None = None
+    """For a `process` function that stands for many others, such as a Django project's tasks, returns the name of a
+    message's task. That task's options replace the function's own, except for `concurrency`. See `NamedChildren`.
     """
     label: str = ""
-    """The dotted name of the task that these options belong to, if they come from `for_payload`. Statistics and the
+    """The dotted name of the task that these options belong to, under a function with `name_of`. Statistics and the
     message of a timeout use it instead of the function's name.
     """
     callers: tuple[str, ...] | None = None

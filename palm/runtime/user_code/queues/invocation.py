@@ -90,7 +90,7 @@ class Invocation:
 
 
 class LabelledInvocation(Invocation):
-    """A batch for a function with `Options.for_payload`, whose messages are counted under their own labels."""
+    """A batch for a function with `Options.name_of`, whose messages are counted under their own labels."""
 
     __slots__ = ("labels",)
 

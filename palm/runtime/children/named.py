@@ -1,0 +1,379 @@
+"""Chooses the child process for each message of a function that stands for many tasks, as a Django worker's does.
+
+Importing a task can fail, hang or crash, so only children do it, and they report the task's options. A child loads a
+task before it gets one of its messages, and the first import of a module happens in a child that runs nothing else.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf
+from typing import Any, NamedTuple
+
+from palm.ports.host import Host
+from palm.runtime.children.pool import ChildPool, PooledChild
+from palm.runtime.children.queue import MAX_ISOLATED_CALLS, ChildBatch
+from palm.runtime.children.server import question
+from palm.runtime.user_code.declarations.options import MAX_RETRIES, Options
+
+SLOW_IMPORT_NS = 10_000_000_000
+"""How long later tasks wait for an import, so that they start in order."""
+
+MAX_IMPORT_NS = 600_000_000_000
+"""How long an import may take before its process is killed, which counts as a crash."""
+
+MAX_IMPORT_CRASHES = 3
+"""After this many crashes in a row, the tasks of a module are dead-lettered without another import."""
+
+FAILURE_KEPT_NS = 5_000_000_000
+CRASHES_KEPT_NS = 30_000_000_000
+"""How long the outcome of an import that has raised, or keeps crashing, stands for that of another try."""
+
+REFUSAL_NS = 20_000_000
+"""How long claims are returned after one has found no child, so that those behind it do not overtake it."""
+
+POLL_INTERVAL_NS = 1_000_000_000
+
+_UNKNOWN = Options(process=True, shares_process=True, runs_to_completion=True, retries=MAX_RETRIES, retry_on=())
+"""The options of a task that cannot be imported. It may ask for a retry."""
+
+
+class Wanted(NamedTuple):
+    """A task that needs a child. `has_crashed` means that a process has died while running it."""
+
+    name: str
+    has_crashed: bool = False
+
+
+@dataclass
+class _Module:
+    children: set[PooledChild] = field(default_factory=set)
+    """The children that have imported it."""
+    loading: dict[PooledChild, int] = field(default_factory=dict)
+    """The children that are loading one of its tasks, and since when."""
+    is_proven: bool = False
+    has_failed: bool = False
+    is_exclusive: bool = False
+    """Whether it cannot be imported twice at once, as when it opens a port."""
+    crashes: int = 0
+    crashed_at: int = 0
+    cause: str = ""
+
+
+class NamedChildren:
+    """Implements `palm.runtime.children.queue.Children` for a function with `Options.name_of`.
+
+    Tasks without a timeout share one child, and any other has one to itself. The methods that only read are
+    thread-safe, so that a dispatcher can claim just the tasks that would start at once.
+    """
+
+    def __init__(self, host: Host, pool: ChildPool, function: str, options: Options) -> None:
+        assert options.name_of is not None
+        self._host = host
+        self._pool = pool
+        self._function = function
+        self._name_of = options.name_of
+        self._concurrency = options.concurrency or 1
+        self._shared: PooledChild | None = None
+        self._modules = defaultdict[str, _Module](_Module)
+        self._options: dict[str, Options] = {}
+        self._loaded = defaultdict[str, dict[PooledChild, float]](dict)
+        """For each name, the children that have loaded it or failed to, and until when that holds."""
+        self._asking: dict[PooledChild, Callable[[Any], None]] = {}
+        """The children that are answering a question, and the callback for each answer."""
+        self._unresolved: list[tuple[list[str], Callable[[list[Options]], None]]] = []
+        self._waiting: list[ChildBatch] = []
+        """The messages that have come from a client. A claim never waits here."""
+        self._preloads: dict[str, Callable[[Any], None]] = {}
+        self._reports: dict[str, str] = {}
+        self._refuses_until = 0
+        self._is_polling = False
+        pool.on_change = self._on_change
+
+    @property
+    def is_unable(self) -> bool:
+        return self._pool.is_unable
+
+    @property
+    def is_reporting(self) -> bool:
+        return bool(self._reports) or _ignore in list(self._asking.values())
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def options_of(self, name: str) -> Options | None:
+        """Return a task's options, or None if no child has tried to load it. `label` is empty if that has failed."""
+        return _UNKNOWN if self._is_broken(name) else self._options.get(name)
+
+    def can_start(self, tasks: Sequence[Wanted]) -> bool:
+        """Whether there is a child for each of these tasks now."""
+        taken: list[PooledChild] = []
+        for task in tasks:
+            if not self._is_broken(task.name):
+                if (child := self._find(task, taken)) is None:
+                    return False
+                taken.append(child)
+        return True
+
+    def is_awaited(self, task: Wanted) -> bool:
+        """Whether later tasks should wait until this one has a child. They do not if the delay is its own fault."""
+        module, options = self._module(task.name), self._options.get(task.name)
+        is_missing = options is not None and not options.label
+        is_at_fault = task.has_crashed or is_missing or module.has_failed or module.is_exclusive
+        return not (is_at_fault or self._is_slow(module) or self._pool.start_error)
+
+    def _module(self, name: str) -> _Module:
+        return self._modules[name.rpartition(".")[0]]
+
+    def _is_slow(self, module: _Module) -> bool:
+        return any(self._host.now() - since > SLOW_IMPORT_NS for since in list(module.loading.values()))
+
+    def _is_broken(self, name: str) -> bool:
+        module = self._module(name)
+        return module.crashes >= MAX_IMPORT_CRASHES and self._host.now() < module.crashed_at + CRASHES_KEPT_NS
+
+    def _has_loaded(self, child: PooledChild, name: str) -> bool:
+        return self._loaded[name].get(child, 0) > self._host.now()
+
+    def _may_share(self, task: Wanted) -> bool:
+        options = self._options.get(task.name, _UNKNOWN)
+        if self._pool.is_in_process:
+            return True
+        if self._concurrency > 1 and (task.has_crashed or options.at_most_once):
+            return False  # a neighbour's crash would count against it
+        module = self._module(task.name)
+        return options.shares_process and not (module.is_exclusive and self._shared not in module.children)
+
+    def _find(self, task: Wanted, taken: Collection[PooledChild] = ()) -> PooledChild | None:
+        shared, may_share = self._shared, self._may_share(task)
+        if may_share and shared is not None and self._has_loaded(shared, task.name):
+            is_asked = shared in self._asking
+            busy = len(shared.calls) + sum(child is shared for child in taken) + is_asked
+            return shared if busy < self._concurrency and (shared.calls or not is_asked) else None
+        if may_share and self._options.get(task.name, _UNKNOWN).label:
+            return None
+        if task.has_crashed and self._isolated_count() + sum(one is not shared for one in taken) >= MAX_ISOLATED_CALLS:
+            return None
+        return next((one for one in self._pool.idle if one not in taken and self._has_loaded(one, task.name)), None)
+
+    def _isolated_count(self) -> int:
+        return sum(work is not None and work.crashes > 0 for work in [child.work for child in self._pool.members])
+
+    # -- running ------------------------------------------------------------------------------------------------------
+
+    def resolve(self, payloads: Sequence[Any], done: Callable[[list[Options]], None]) -> None:
+        """Pass the options of these messages to `done`, at once if they are known."""
+        names = list(map(self._name_of, payloads))
+        if not self._try_to_resolve(names, done):
+            self._unresolved.append((names, done))
+            self._advance()
+
+    def _try_to_resolve(self, names: list[str], done: Callable[[list[Options]], None]) -> bool:
+        found = [options for name in names if (options := self.options_of(name)) is not None]
+        if len(found) == len(names):
+            done(found)
+        return len(found) == len(names)
+
+    def run(self, work: ChildBatch) -> None:
+        if not work.is_claim:
+            self._waiting.append(work)
+            self._advance()
+        elif self._host.now() < self._refuses_until:
+            work.end_unstarted()
+        elif not self._try_to_start(work):
+            self._refuses_until = self._host.now() + REFUSAL_NS
+            work.end_unstarted()
+
+    def _wanted_by(self, work: ChildBatch) -> Wanted:
+        return Wanted(work.options.label or self._name_of(work.first_payload), work.crashes > 0)
+
+    def _try_to_start(self, work: ChildBatch) -> bool:
+        task = self._wanted_by(work)
+        if self._is_broken(task.name):
+            module = self._module(task.name)
+            work.end_unstarted(f"{module.crashes} processes died while importing {task.name}; the last {module.cause}")
+        elif (child := self._find(task)) is None:
+            return False
+        elif child is self._shared:
+            child.start_call(work)
+        else:
+            self._pool.take(child)
+            child.assign(work)
+        return True
+
+    def preload(self, name: str, done: Callable[[Any], None]) -> None:
+        """Load a task, trying until that succeeds, and pass `done` what the child reports besides its options."""
+        self._preloads[name] = done
+        self._advance()
+
+    def report_end(self, name: str, id: str) -> None:
+        """Tell a child that the process of this task was killed or has crashed."""
+        self._reports[id] = name
+        self._advance()
+
+    def _on_change(self) -> None:
+        members = self._pool.members
+        if self._shared not in members:
+            self._shared = None
+        for child in [child for child in self._asking if child not in members]:
+            self._asking.pop(child)(None)
+        self._advance()
+
+    def _advance(self) -> None:
+        """Do the work that no dispatcher asks for again and again."""
+        if self._pool.is_closing or not (self._unresolved or self._waiting or self._reports or self._preloads):
+            return
+        unresolved, self._unresolved = self._unresolved, []
+        self._unresolved += [entry for entry in unresolved if not self._try_to_resolve(*entry)]
+        waiting, self._waiting = self._waiting, []
+        for work in waiting:
+            if self.is_unable:
+                work.on_no_child()
+            elif not self._try_to_start(work):
+                self._waiting.append(work)
+        for id, name in list(self._reports.items()):
+            self._try_to_report(id, name)
+        names = [name for names, _ in self._unresolved for name in names if self.options_of(name) is None]
+        names += [*self._reports.values(), *self._preloads]
+        self.prepare([*map(self._wanted_by, self._waiting), *map(Wanted, dict.fromkeys(names))])
+        if not self._is_polling:
+            self._is_polling = True
+            self._host.call_at(self._host.now() + POLL_INTERVAL_NS, self._poll)
+
+    def _poll(self) -> None:
+        self._is_polling = False
+        self._advance()
+
+    def _try_to_report(self, id: str, name: str) -> None:
+        if not (self.options_of(name) or _UNKNOWN).label or self.is_unable:
+            del self._reports[id]
+        elif (child := self._find(Wanted(name))) is not None and child not in self._asking:
+            del self._reports[id]
+            self._ask(child, name, id, _ignore)
+
+    # -- loading ------------------------------------------------------------------------------------------------------
+
+    def prepare(self, tasks: Iterable[Wanted]) -> None:
+        """Take the next step towards a child for each of these tasks: start one, or have one load the task."""
+        self._replace_stuck_shared_child()
+        taken: list[PooledChild] = []
+        lacking: list[Wanted] = []
+        for task in tasks:
+            if self._is_broken(task.name):
+                continue
+            if (child := self._find(task, taken) or self._prepare_child(task, taken)) is not None:
+                taken.append(child)
+            else:
+                lacking.append(task)
+        own = [task for task in lacking if not self._may_share(task)]
+        crashed = sum(task.has_crashed for task in own)
+        count = len(own) - crashed + min(crashed, MAX_ISOLATED_CALLS - self._isolated_count()) + (own != lacking)
+        usable = [child for child in self._pool.members if child.was_ready and child not in self._asking]
+        self._pool.start_spares(min(count, self._concurrency + 1 - len(usable)))
+
+    def _replace_stuck_shared_child(self) -> None:
+        shared = self._shared
+        if shared is None or shared.calls or self._pool.is_in_process:
+            return
+        if any(shared in module.loading and self._is_slow(module) for module in list(self._modules.values())):
+            self._shared = None
+
+    def _prepare_child(self, task: Wanted, taken: Collection[PooledChild]) -> PooledChild | None:
+        """Return the child that will be able to run the task, or None if another must be started."""
+        name, module, may_share = task.name, self._module(task.name), self._may_share(task)
+        is_safe = module.is_proven and not module.has_failed
+        for child in module.loading:
+            is_suitable = child is self._shared if may_share and self._shared else child not in taken
+            if is_suitable or not is_safe:
+                return child
+        shared = self._shared
+        if shared is not None and (shared in module.children or is_safe) and may_share or self._pool.is_in_process:
+            shared = shared or self._share(self._pool.idle)
+            if shared is not None and not self._has_loaded(shared, name):
+                self._load(shared, name)
+            return shared
+        idle = [child for child in self._pool.idle if child not in taken]
+        if module.is_exclusive and module.children:
+            idle = [child for child in idle if child in module.children]
+        has_no_other = self._pool.start_error or (module.is_exclusive and shared in module.children)
+        if not idle and shared is not None and not shared.calls and shared not in (*taken, *self._asking):
+            if has_no_other:
+                self._shared, shared.is_reserved, idle = None, False, [shared]
+                self._pool.on_idle(shared)
+            elif name not in self._options and not module.has_failed:
+                idle = [shared]  # most projects therefore need only one child
+        if not idle:
+            return next(iter(module.children), None) if module.is_exclusive else None
+        child = max(idle, key=lambda child: (self._has_loaded(child, name), child in module.children))
+        if not self._has_loaded(child, name):
+            self._load(child, name)
+        elif may_share and self._shared is None:
+            self._share([child])
+        return child
+
+    def _share(self, idle: Sequence[PooledChild]) -> PooledChild | None:
+        if idle:
+            self._shared = idle[0]
+            self._shared.is_reserved = True
+            self._pool.take(self._shared)
+        return self._shared
+
+    def _load(self, child: PooledChild, name: str) -> None:
+        if child not in self._asking:
+            self._module(name).loading[child] = self._host.now()
+            self._ask(child, name, "", partial(self._on_loaded, child, name))
+
+    def _on_loaded(self, child: PooledChild, name: str, answer: bytes | None) -> None:
+        module, members = self._module(name), self._pool.members
+        del module.loading[child]
+        module.children &= set(members)
+        if answer is None:
+            module.crashes, module.crashed_at, module.cause = module.crashes + 1, self._host.now(), child.exit_cause
+            module.has_failed = True
+            return
+        options, extra = pickle.loads(answer)
+        loaded = {other: until for other, until in self._loaded[name].items() if other in members}
+        if options is not None:
+            module.children.add(child)
+            module.is_proven, module.has_failed, module.crashes = True, False, 0
+            if self._pool.is_in_process:
+                options = replace(options, timeout_ns=None, shares_process=True, runs_to_completion=True)
+            self._options[name] = options
+            self._loaded[name] = {other: until for other, until in loaded.items() if until == inf} | {child: inf}
+            if name in self._preloads:
+                self._preloads.pop(name)(extra)
+        elif module.children and child not in module.children and not module.is_exclusive:
+            module.is_exclusive = True
+        else:
+            module.has_failed = not module.children
+            self._options[name] = _UNKNOWN
+            self._loaded[name] = {child: self._host.now() + FAILURE_KEPT_NS}
+
+    def _ask(self, child: PooledChild, name: str, id: str, done: Callable[[Any], None]) -> None:
+        """Send a child a question. `done` gets its answer, or None if the child dies."""
+
+        def on_timeout() -> None:
+            if child in self._asking and not self._pool.is_in_process:
+                child.kill_reason = f"was killed after {MAX_IMPORT_NS / 1e9:g} s"
+                child.kill()
+
+        def on_answer(outcomes: Sequence[Any], took_ns: int) -> None:
+            timer.cancel()
+            self._asking.pop(child)(outcomes[0])
+            child.is_reserved = child is self._shared
+            if not child.is_reserved:
+                self._pool.on_idle(child)
+            self._advance()
+
+        self._pool.take(child)
+        self._asking[child] = done
+        child.is_reserved = bool(child.calls)  # at shutdown, the pool kills it instead of waiting for an import
+        timer = self._host.call_at(self._host.now() + MAX_IMPORT_NS, on_timeout)
+        child.child.start_call(self._function, [question(self._host.transport.peer, name, id)], None, on_answer)
+
+
+def _ignore(answer: object) -> None:
+    """Receives the answer to a report."""

@@ -1,0 +1,147 @@
+"""Which of a real worker's processes import a project's code, and what happens if only one of them can."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+import palm
+
+pytest.importorskip("django")
+
+SETTINGS = """
+import django
+SECRET_KEY, INSTALLED_APPS = "x", ["palm.django", *["django_tasks"] * (django.VERSION < (6,))]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
+OPTIONS = {"JOURNAL": "journal.db"}
+TASKS = {"default": {"BACKEND": "palm.django.Backend", "OPTIONS": OPTIONS}}
+"""
+JOBS = """
+import os, time
+from palm.django import task
+from palm.django.tasks_api import signals
+print(os.getpid(), file=open("importers", "a"), flush=True)
+def on_finished(task_result, **ignored):
+    print(task_result.id, task_result.status, file=open("finished", "a"), flush=True)
+signals.task_finished.connect(on_finished)
+@task
+def pid():
+    return os.getpid()
+@task
+def wait():
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+@task(timeout=0.2)
+def hang():
+    time.sleep(600)
+@task(timeout=60)
+def timed_pid():
+    return os.getpid()
+@task(retries=1, backoff=0.01, takes_context=True)
+def flaky(context):
+    return 1 / (context.attempt - 1)
+"""
+ONLY_ONCE = """
+import fcntl
+LOCK = open("lock", "w")
+fcntl.flock(LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
+"""
+
+
+class Project:
+    def __init__(self, folder: Path, exits: ExitStack) -> None:
+        self.folder, self._exits = folder, exits
+        self.client = exits.enter_context(closing(palm.Client(journal=str(folder / "journal.db"))))
+
+    def start(self, *options: str, settings: str = "", **modules: str) -> subprocess.Popen:
+        for name, text in {"settings": SETTINGS + settings, "jobs": JOBS, **modules}.items():
+            (self.folder / f"{name}.py").write_text(text)
+        command = [sys.executable, "-m", "django", "palm_worker", "--settings=settings", *options]
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PALM_")}
+        with open(self.folder / "log", "w") as log:
+            worker = subprocess.Popen(command, cwd=self.folder, env=variables, stdout=log, stderr=log)
+        self._exits.enter_context(worker)
+        self._exits.callback(worker.terminate)
+        self._exits.callback((self.folder / "go").touch)
+        return worker
+
+    def enqueue(self, name: str) -> palm.Task:
+        return self.client.enqueue("django.run", {"task": name})
+
+    def run(self, name: str) -> object:
+        return json.loads(self.enqueue(name).result(timeout=120))
+
+    def read(self, name: str) -> str:
+        return (self.folder / name).read_text() if (self.folder / name).exists() else ""
+
+    def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 120
+        while not condition():
+            assert time.monotonic() < deadline, self.read("log")
+            time.sleep(0.05)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    with ExitStack() as exits:
+        yield Project(tmp_path, exits)
+
+
+@pytest.mark.long
+def test_dispatcher_imports_no_task_for_checks_schedules_or_signals(project: Project) -> None:
+    settings = """
+ROOT_URLCONF = "urls"
+OPTIONS["SCHEDULES"] = {name: {"task": f"{name}.pid", "cron": "* * * * * *"} for name in ("crashes", "gone", "jobs")}
+"""
+    worker = project.start(settings=settings, urls="import jobs\nurlpatterns = []", crashes="import os\nos._exit(1)")
+    hung = project.enqueue("jobs.hang")
+    project.until(lambda: f"{hung.id} FAILED" in project.read("finished") and "jobs@" in project.read("finished"))
+    project.until(lambda: "schedule 'gone' does not fire" in project.read("log"))
+    assert str(worker.pid) not in project.read("importers").split()
+
+
+def test_project_that_cannot_start_twice_runs_its_tasks_in_the_worker_and_warns(project: Project) -> None:
+    worker = project.start(settings=ONLY_ONCE)
+    assert [project.run(f"jobs.{name}") for name in ("pid", "timed_pid", "flaky")] == [worker.pid, worker.pid, 1]
+    assert "runs its tasks in its own process" in project.read("log")
+    worker.terminate()
+    assert worker.wait() == 0
+
+
+@pytest.mark.long
+def test_start_up_that_waits_for_its_own_lock_also_gets_a_worker(project: Project) -> None:
+    worker = project.start("--concurrency=2", settings=ONLY_ONCE.replace(" | fcntl.LOCK_NB", ""))
+    project.enqueue("jobs.wait")
+    assert project.run("jobs.pid") == worker.pid
+
+
+@pytest.mark.long
+def test_worker_refuses_a_project_whose_urls_fail_the_checks(project: Project) -> None:
+    worker = project.start(settings='ROOT_URLCONF = "urls"', urls="urlpatterns = [7]")
+    assert worker.wait(120) and "urls.E004" in project.read("log") and "in its own process" not in project.read("log")
+
+
+@pytest.mark.long
+def test_module_that_only_one_process_can_import_runs_all_its_tasks(project: Project) -> None:
+    project.start("--concurrency=3", exclusive=ONLY_ONCE + JOBS)
+    waiting = project.enqueue("jobs.wait")
+    project.until(lambda: waiting.state == "running")
+    assert len({project.run(f"exclusive.{name}") for name in ("pid", "timed_pid", "pid")}) == 1
+    assert waiting.info().attempts == 1
+
+
+@pytest.mark.long
+def test_import_that_hangs_or_crashes_holds_up_no_other_task(project: Project) -> None:
+    project.start(hangs="import time\ntime.sleep(600)", crashes="import os\nos._exit(3)")
+    hanging, crashing = project.enqueue("hangs.run"), project.enqueue("crashes.run")
+    assert project.run("jobs.pid") and hanging.state == "waiting"
+    with pytest.raises(palm.DeadLettered, match="importing crashes.run; the last exited with code 3"):
+        crashing.result(timeout=120)
