@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Callable, Iterable, Iterator, Sequence
 
@@ -20,6 +20,9 @@ from palm.journal.urls import database_at
 from palm.ports.journal import Dialect, Row, Transaction, confirming
 
 VENDORS = ("postgresql", "sqlite")
+
+_BEGIN_READING = ("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY",)
+_BEGIN_WRITING = ("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", replication.AWAIT_STANDBYS)
 
 
 def database_identity(url: str, alias: str) -> object:
@@ -91,7 +94,7 @@ class DjangoJournal:
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
-        with confirming(self._confirm, read_only), nullcontext() if read_only else self._atomic():
+        with confirming(self._confirm, read_only), self._atomic(read_only):
             yield self
 
     @property
@@ -99,7 +102,7 @@ class DjangoJournal:
         return bool(self._connection.in_atomic_block or not self._connection.get_autocommit())
 
     @contextmanager
-    def _atomic(self) -> Iterator[None]:
+    def _atomic(self, read_only: bool) -> Iterator[None]:
         """Join the caller's transaction, or else begin one with PALM's isolation level and durability."""
         is_own = self.dialect == "postgresql" and not self._is_in_transaction
         cancelled_wait, raw = replication.CancelledWait(self.url), self._connection.connection
@@ -107,15 +110,15 @@ class DjangoJournal:
             if is_own and hasattr(raw, "add_notice_handler"):  # psycopg2 has none
                 raw.add_notice_handler(cancelled_wait.on_notice)
                 stack.callback(raw.remove_notice_handler, cancelled_wait.on_notice)
-            # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
-            stack.enter_context(transaction.atomic(self._alias, savepoint=False))
+            if is_own or not read_only:
+                # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
+                stack.enter_context(transaction.atomic(self._alias, savepoint=False))
             if is_own:
-                self._begin()
+                self._begin(_BEGIN_READING if read_only else _BEGIN_WRITING)
             yield
         cancelled_wait.check()
 
-    def _begin(self) -> None:
-        statements = ["SET TRANSACTION ISOLATION LEVEL READ COMMITTED", replication.AWAIT_STANDBYS]
+    def _begin(self, statements: Sequence[str]) -> None:
         may_prepare = self._connection.features.uses_server_side_binding  # which takes one statement at a time
         for sql in statements if may_prepare else ["; ".join(statements)]:
             self.execute(sql)
@@ -125,7 +128,7 @@ class DjangoJournal:
             return
         if self.execute(f"SELECT {replication.MAY_BE_BEHIND}") == [(True,)]:
             raise replication.behind_error(self.url)
-        with self._atomic():
+        with self._atomic(read_only=False):
             pass
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
