@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -17,6 +18,7 @@ import pytest
 from palm import Client, JobCancelled, JournalError, NoSuchJob, NoSuchTask
 from palm.errors import BadRequest
 from palm.journal.urls import open_journal
+from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.ports.journal import journal_timeout
 from palm.tasks.table import TaskTable
 from tests.conformance.test_journal_deployments import ids, sql
@@ -147,7 +149,9 @@ def test_retry_after_a_timeout_returns_only_once_the_standby_has_the_task(
     assert ids(pair.standby) == ["first", "second"]
 
 
-def test_lagging_standby_and_replaced_primary_give_no_definite_answer(pair: Pair, client: Client) -> None:
+def test_lagging_standby_and_replaced_primary_give_no_definite_answer(
+    pair: Pair, client: Client, tmp_path: Path
+) -> None:
     client.enqueue("mail.send", id="replayed").cancel()
     pair.catch_up()
     sql(pair.standby, "SELECT pg_wal_replay_pause()")
@@ -163,6 +167,7 @@ def test_lagging_standby_and_replaced_primary_give_no_definite_answer(pair: Pair
             partial(stale.task("replayed").result, timeout=0),
             partial(stale.enqueue, "mail.send", after="new"),
             partial(stale.unschedule, "tick"),
+            partial(JournalDeadLetterStore(pair.standby, str(tmp_path), "palm").get, [1]),
         ):
             with pytest.raises(JournalError, match="may be behind") as caught:
                 question()

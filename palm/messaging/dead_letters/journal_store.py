@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cached_property
 from typing import Sequence
 
-from palm.errors import PalmError
+from palm.errors import BadRequest, PalmError
 from palm.messaging.dead_letters.file_store import (
     HAS_HEADERS,
     MAX_LETTERS,
@@ -18,7 +18,7 @@ from palm.messaging.dead_letters.file_store import (
     needs_headers,
     stored_letter,
 )
-from palm.ports.journal import Journal, Transaction, timed_transaction
+from palm.ports.journal import Journal, Transaction, confirmed_reads, timed_transaction
 
 FILE_ID_OFFSET = 1_000_000_000
 """An offset that is added to the ids of dead letters in the local file, so that they cannot collide with ids in the
@@ -77,6 +77,12 @@ class JournalDeadLetterStore(DeadLetterStore):
         except PalmError as error:
             logging.getLogger("palm.client").warning("saving %d dead letters in %s: %s", len(rows), self.path, error)
             super()._write(rows)
+
+    def get(self, ids: Sequence[int]) -> list[StoredDeadLetter]:
+        with suppress(BadRequest):
+            return super().get(ids)
+        with confirmed_reads():  # a server that is behind may lack the letter
+            return super().get(ids)
 
     def remove(self, ids: Sequence[int]) -> int:
         count = super().remove([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
