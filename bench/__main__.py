@@ -14,7 +14,8 @@ from bench import table
 from bench.figures import Figure
 
 NAMES = (
-    *("shapes", "other_shapes", "word_count", "keyed_totals", "keyed_million", "keyed_memory"),
+    *("shapes", "other_shapes", "word_count", "word_count_keys", "word_count_memory"),
+    *("keyed_totals", "keyed_million", "keyed_memory"),
     *("csv_job", "file_memory", "pydantic_models"),
     *("shared_server", "scale_out", "overload", "sick_worker"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
@@ -28,7 +29,7 @@ NAMES = (
 """The benchmarks. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
 ROUNDS = 5
-SLOW = ("keyed_million", "shared_server", "scale_out", "overload", "sick_worker")
+SLOW = ("word_count_keys", "keyed_million", "shared_server", "scale_out", "overload", "sick_worker")
 """The benchmarks that have one round by default, because it takes most of a minute."""
 
 

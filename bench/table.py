@@ -42,6 +42,8 @@ ROWS = {
     "scatter": Row("shapes", "Scatter and gather"),
     "branches-zip": Row("shapes", "Two branches and a zip"),
     "word_count": Row("word_count", "Word count of the standard library", True),
+    "word_count_copies": Row("word_count", "Word count of 20 copies of it", True),
+    "word_count_keys": Row("word_count_keys", "Ten million words, a million of them distinct"),
     "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
     "keyed_million": Row("keyed_million", "The same with a million keys"),
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),

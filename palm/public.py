@@ -58,6 +58,7 @@ from palm.runtime.user_code.lifecycle.health_checks import health_check as healt
 from palm.runtime.user_code.middleware import ServerCall as ServerCall
 from palm.runtime.user_code.middleware import middleware as middleware
 from palm.server.servers import ButterflyServer as ButterflyServer
+from palm.server.servers import MapReduceServer as MapReduceServer
 from palm.server.servers import ReduceServer as ReduceServer
 from palm.server.servers import RegisteredServer as RegisteredServer
 from palm.server.servers import ScatterGatherServer as ScatterGatherServer

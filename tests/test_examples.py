@@ -203,9 +203,7 @@ RUNS: dict[str, list[Example]] = {
     # fragile.py is tested by scenarios/butterfly/poison.yaml.
     "parallel": [Example([Served("parallel/primes.py", instances=3, processes=3)], parallel)],
     "risk": [Example([Served("risk/futures.py", instances=3, processes=3)], risk, (8,))],
-    "reduce": [
-        Example([Served("reduce/words.py:Words"), Served("reduce/words.py:Count", instances=3, processes=3)], reduce)
-    ],
+    "reduce": [Example([Served("reduce/words.py:Words", instances=3, processes=3)], reduce)],
     # The Stuck server is tested by scenarios/scatter/silent-shard.yaml.
     "scatter": [
         Example([Served("scatter/search.py", instances=3, processes=3)], search),

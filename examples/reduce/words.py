@@ -1,7 +1,6 @@
-"""A map-reduce word count: one server splits files into words, and another adds up the counts.
+"""A map-reduce word count, and two plain reductions.
 
-palm run examples/reduce/words.py:Words
-palm run examples/reduce/words.py:Count --workers 2
+palm run examples/reduce/words.py:Words --workers 2
 python examples/reduce/count.py
 """
 
@@ -9,29 +8,21 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable
 
-from palm import ReduceServer, RegisteredServer
+from palm import MapReduceServer, ReduceServer
 
 WORD = re.compile(rb"[A-Za-z_]+")
 
 
-class Words(RegisteredServer):
-    def of(self, source: bytes) -> Iterator[bytes]:
-        """Yield each distinct word of a file with its count, such as `word 12`."""
-        for word, count in Counter(WORD.findall(source)).items():
-            yield b"%s %d" % (word, count)
+class Words(MapReduceServer):
+    """Counts the words in all messages, giving one (word, count) pair per word."""
 
+    def map(self, source: bytes) -> Iterable[tuple[bytes, int]]:
+        return Counter(WORD.findall(source)).items()
 
-class Count(ReduceServer):
-    """Adds up the counts, giving one result per word."""
-
-    def key(self, counted: bytes) -> bytes:
-        return counted.partition(b" ")[0]
-
-    def add(self, one: bytes, other: bytes) -> bytes:
-        word, _, count = one.partition(b" ")
-        return b"%s %d" % (word, int(count) + int(other.partition(b" ")[2]))
+    def add(self, one: int, other: int) -> int:
+        return one + other
 
 
 class Sum(ReduceServer):

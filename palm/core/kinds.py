@@ -88,6 +88,15 @@ def _reduction(kind: Kind, server: object) -> Traits:
     return Traits(kind, every=every or 0, key=_optional_hook(server, "key"))
 
 
+def _map_reduction(kind: Kind, server: object) -> Traits:
+    name, traits = type(server).__name__, _reduction(kind, server)
+    if _optional_hook(server, "map") is None:
+        raise BadRequest(f"class {name} has no 'map' method: add def map(self, payload), which returns pairs")
+    if traits.key is not None:
+        raise BadRequest(f"class {name} has a 'key' method, but its keys are those that 'map' returns: rename 'key'")
+    return traits
+
+
 def _keyed(kind: Kind, server: object) -> Traits:
     return Traits(kind, key=_required_hook(server, "key"))
 
@@ -162,7 +171,7 @@ class Kind:
     """The capabilities of one kind of server."""
 
     name: str
-    """The name of the base class in `palm.server`, as published in the registry."""
+    """The name of the base class in `palm.server`."""
     _: KW_ONLY
     parallel: bool = False
     """Whether the server's elected leader receives all messages and distributes them to workers. If false, the election
@@ -180,6 +189,8 @@ class Kind:
     """Whether the server's functions are reduce functions, which combine two payloads into one. A server with reduce
     functions may be used to join the branches of a route.
     """
+    maps: bool = False
+    """Whether the reduce functions combine the values of the pairs that the `map` hook produces."""
     stateful: bool = False
     """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,
     the database that records the progress of named jobs.
@@ -191,6 +202,11 @@ class Kind:
     read: Callable[[Kind, object], Traits] = _plain
     """Validates a server's attributes at start-up, and raises `BadRequest` if one is invalid."""
 
+    @property
+    def published_name(self) -> str:
+        """The name in the registry. To its callers, and so to older releases, a map-reduce is an ordinary reduction."""
+        return "ReduceServer" if self.maps else self.name
+
 
 KINDS = {
     kind.name: kind
@@ -199,6 +215,7 @@ KINDS = {
         Kind("ButterflyServer", parallel=True, splits=True),
         Kind("ScatterGatherServer", parallel=True, splits=True, hooks=("scatter", "gather"), read=_scatter_gather),
         Kind("ReduceServer", parallel=True, reduces=True, hooks=("key",), read=_reduction),
+        Kind("MapReduceServer", parallel=True, reduces=True, maps=True, hooks=("map",), read=_map_reduction),
         Kind("SourceServer", splits=True, names_branches=True),
         Kind("SinkServer", is_sink=True, read=_sink),
         Kind("KeyedServer", stateful=True, hooks=("key",), read=_keyed),

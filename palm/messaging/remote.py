@@ -60,6 +60,9 @@ The type includes sequences of `object`, because mypy infers the item type `obje
 methods.
 """
 
+_TYPED_HOOKS = {"ScatterGatherServer": ("scatter", "gather"), "MapReduceServer": ("map",)}
+"""The hooks whose type hints callers see, by kind of server."""
+
 
 class RemoteMethod:
     """A description of a server's method, with the information that a client needs to call it."""
@@ -70,9 +73,8 @@ class RemoteMethod:
         """
         owner, class_name = _class_of(method)
         self.server, self.name = default_name(class_name), method.__name__
-        hooks = {
-            name: _without_self(getattr(owner, name)) for name in ("scatter", "gather") if _is_scatter_gather(owner)
-        }
+        typed_hooks = _TYPED_HOOKS.get(str(getattr(owner, "kind", "")), ())
+        hooks = {name: _without_self(getattr(owner, name)) for name in typed_hooks}
         is_source = getattr(owner, "kind", "") == "SourceServer"
         self.signature = signature_of(_without_self(method), hooks, names_branches=is_source)
         self.returns = self.signature.result._replace(type=without_validators(self.signature.result.type))
@@ -191,10 +193,6 @@ def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
         owner = method.__self__ if isinstance(method.__self__, type) else type(method.__self__)
         return owner, owner.__name__
     return defining_class(method), path[-1]
-
-
-def _is_scatter_gather(owner: Any) -> bool:
-    return getattr(owner, "kind", "") == "ScatterGatherServer"
 
 
 def _without_self(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -68,7 +68,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         try:
             if has_times and NEEDS_TRUNCATION.search(payload):
                 payload = marks.write_marked(truncate_times(marks.parse_marked(payload), info))
-            value = read(_with_base64(payload, schema) if has_bytes and marks.UTF8 in payload else payload)
+            value = read(_with_base64(payload, schema) if has_bytes and payload.find(marks.UTF8) >= 0 else payload)
         except _DECODE_ERRORS as error:
             raise BadPayload(_describe_error(error)) from None
         if is_row:

@@ -14,7 +14,9 @@ from palm.server import servers
 from palm.server.servers import RegisteredServer
 from palm.wire.worker_messages import FunctionDescription, ServerDescription
 
-CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for name in KINDS if hasattr(servers, name)}
+CLASSES: dict[str, type[RegisteredServer]] = {
+    name: getattr(servers, name) for name, kind in KINDS.items() if hasattr(servers, name) and not kind.maps
+}
 
 
 def server_class(offers: ServerDescription) -> type[RegisteredServer]:

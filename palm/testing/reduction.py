@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import math
-from typing import TYPE_CHECKING, Any, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Callable, Iterable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
 from palm.core.reduction.keys import EncodedKey
 from palm.payloads.codecs import encode_value
 from palm.payloads.numpy_codec import holds_array
-from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
+from palm.payloads.pair_field import BadPair
+from palm.payloads.pairs import PairCodec
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
+from palm.runtime.user_code.declarations.pair_hints import pair_codec_of
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
 from palm.runtime.user_code.queues.fold import ReductionSettings
 
@@ -22,6 +27,8 @@ FLOAT_TOLERANCE = 1e-9
 """The largest absolute or relative difference at which two floats still count as equal."""
 
 Reducer = Callable[[bytes, bytes], Any]
+Triples = Callable[[Sequence[bytes]], Iterable[Sequence[bytes]]]
+"""Takes three payloads, and returns the groups of three values that the reduction would combine for them."""
 
 
 def check_reduction(
@@ -29,17 +36,19 @@ def check_reduction(
 ) -> None:
     """Check that a reduction is associative, by searching for a counterexample with Hypothesis.
 
-    Differences that come only from floating-point rounding are ignored. This function needs Hypothesis, which
+    For a `MapReduceServer`, this uses the values that `map` produces, and also checks that encoding would change no key
+    or value. Differences that come only from floating-point rounding are ignored. This function needs Hypothesis, which
     PALM's optional `testing` extra installs.
 
     Args:
-        reduction: A `ReduceServer` class or instance, or a function that takes two payloads.
+        reduction: A `ReduceServer` or `MapReduceServer` class or instance, or a function that takes two payloads.
         payloads: A Hypothesis strategy for payloads, or a list of samples. The payloads can be bytes, or values of
-            the type that the function's annotations declare.
+            the type that the annotations of the function, or of `map`, declare.
         examples: The number of cases to try for each function.
 
     Raises:
-        AssertionError: The function is not associative. The message shows the smallest counterexample found.
+        AssertionError: The function is not associative, or a value is refused. The message shows the smallest
+            counterexample found.
 
     Example:
         check_reduction(Total, [0, 1, 2, 10])
@@ -52,21 +61,60 @@ def check_reduction(
         if not callable(server):
             raise AssertionError(f"{reduction!r} is neither a ReduceServer nor a function of two payloads")
         name = getattr(server, "__name__", "f")
-        _check(name, with_reduce_codec(server, name), None, strategy.map(encode_value), examples)
+        _check(
+            name, with_reduce_codec(server, name), partial(_with_same_key, None), strategy.map(encode_value), examples
+        )
         return
     reducing = ReductionSettings.of(traits_of(server))
+    assert reducing is not None, "the server reduces"
     for name, function in functions_of(server, default_function_names(server)).items():
         reducer: Reducer = function  # type: ignore[assignment]  # a reducer's functions take two payloads
-        _check(name, reducer, None if reducing is None else reducing.key, strategy.map(encode_value), examples)
+        triples: Triples = partial(_with_same_key, reducing.key)
+        if reducing.maps:
+            mapper = hooks_of(server)["map"]
+            codec = pair_codec_of(mapper, function, name)
+            reducer, triples = _on_encoded_values(name, function, codec), partial(_mapped_values, mapper, codec)
+        _check(name, reducer, triples, strategy.map(encode_value), examples)
 
 
-def _check(
-    name: str,
-    function: Reducer,
-    key: Callable[[bytes], object] | None,
-    payloads: st.SearchStrategy[bytes],
-    examples: int,
-) -> None:
+def _with_same_key(key: Callable[[bytes], object] | None, payloads: Sequence[bytes]) -> list[Sequence[bytes]]:
+    keys = set()
+    for payload in payloads:
+        result_key = None if key is None else key(payload)
+        if not (result_key is None or isinstance(result_key, bytes | str | EncodedKey)):
+            raise AssertionError(
+                f"key is {type(result_key).__name__}, but must be bytes or str: key({payload!r}) = {result_key!r}"
+            )
+        keys.add(result_key)
+    return [payloads] if len(keys) == 1 else []
+
+
+def _mapped_values(mapper: Callable[[bytes], Any], codec: PairCodec, payloads: Sequence[bytes]) -> list[list[bytes]]:
+    by_key: dict[object, list[bytes]] = {}
+    for payload in payloads:
+        try:
+            keys, values, _ = codec.read(mapper(payload))
+        except BadPair as error:
+            raise AssertionError(f"map({payload!r}) {error}") from None
+        for key, value in zip(keys, values, strict=True):
+            by_key.setdefault(key, []).append(codec.value.codec.encode(value))
+    return [values[start : start + 3] for values in by_key.values() for start in range(len(values) - 2)]
+
+
+def _on_encoded_values(name: str, function: Callable[..., Any], codec: PairCodec) -> Reducer:
+    decode = codec.value.codec.decode
+
+    def combine(first: bytes, second: bytes) -> bytes:
+        try:
+            return codec.value.round_trip(function(decode(first), decode(second)))[1]
+        except BadPair as error:
+            raise AssertionError(f"{name}({first!r}, {second!r}) {error}") from None
+
+    setattr(combine, DECODER_ATTRIBUTE, decode)
+    return combine
+
+
+def _check(name: str, function: Reducer, triples: Triples, payloads: st.SearchStrategy[bytes], examples: int) -> None:
     value_of: Callable[[bytes], object] = getattr(function, DECODER_ATTRIBUTE, bytes)
 
     def combine(first: bytes, second: bytes) -> bytes:
@@ -77,14 +125,6 @@ def _check(
                 f"{name}({first!r}, {second!r}) = {result!r}"
             )
         return result
-
-    def key_of(payload: bytes) -> object:
-        result_key = None if key is None else key(payload)
-        if not (result_key is None or isinstance(result_key, bytes | str | EncodedKey)):
-            raise AssertionError(
-                f"key is {type(result_key).__name__}, but must be bytes or str: key({payload!r}) = {result_key!r}"
-            )
-        return result_key
 
     from hypothesis import HealthCheck, Phase, given, settings
 
@@ -100,9 +140,11 @@ def _check(
         suppress_health_check=list(HealthCheck),
     )
     @given(payloads, payloads, payloads)
+    def check_payloads(first: bytes, second: bytes, third: bytes) -> None:
+        for values in triples([first, second, third]):
+            check_associativity(*values)
+
     def check_associativity(a: bytes, b: bytes, c: bytes) -> None:
-        if len({key_of(a), key_of(b), key_of(c)}) > 1:
-            return
         left, right = combine(combine(a, b), c), combine(a, combine(b, c))
         if left != right and not _are_equivalent(value_of, left, right):
             raise AssertionError(
@@ -112,17 +154,17 @@ def _check(
             )
 
     try:
-        check_associativity()
+        check_payloads()
     except AssertionError as error:
         raise AssertionError(str(error.args[0]) if error.args else name) from None
 
 
 def _are_equivalent(value_of: Callable[[bytes], object], left: bytes, right: bytes) -> bool:
     """Compare two results by value, since JSON formatting can vary and floats are rounded at each step."""
-    try:
-        return _are_equal(json.loads(left), json.loads(right))
-    except ValueError:
-        return _are_equal(value_of(left), value_of(right))
+    with suppress(ValueError):
+        if _are_equal(json.loads(left), json.loads(right)):
+            return True
+    return _are_equal(value_of(left), value_of(right))  # also for sets, which JSON writes in any order
 
 
 def _are_equal(left: Any, right: Any) -> bool:
@@ -131,7 +173,7 @@ def _are_equal(left: Any, right: Any) -> bool:
             return math.isclose(left, right, rel_tol=FLOAT_TOLERANCE, abs_tol=FLOAT_TOLERANCE)
         case dict(), dict():
             return left.keys() == right.keys() and all(_are_equal(value, right[key]) for key, value in left.items())
-        case list(), list():
+        case (list(), list()) | (tuple(), tuple()):
             return len(left) == len(right) and all(map(_are_equal, left, right))
     if holds_array(left) and holds_array(right):
         return left.shape == right.shape and _are_equal(left.tolist(), right.tolist())

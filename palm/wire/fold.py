@@ -6,17 +6,23 @@ results can be joined into one payload without being decoded.
 
 from __future__ import annotations
 
-from itertools import chain, repeat
+from itertools import accumulate, chain, pairwise, repeat
 from typing import Any, Sequence
 
 from google.protobuf.message import DecodeError
 
 from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
-from palm.core.reduction.tables import Table, TableCodec
+from palm.core.reduction.tables import PARTITIONS, Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold, KeyIdentities
+
+MIN_KEYS_TO_PARTITION = 4_096
+"""A smaller table is merged faster as a whole than in 64 requests."""
+
+_INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
+_INDEX_TAG = _INDEX.rstrip(b"\0")
 
 
 def encode_table(table: Table) -> bytes:
@@ -72,13 +78,38 @@ def _decode_identities(fold: Fold) -> list[str] | None:
     return list(chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables))
 
 
-TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)
+def encode_partitioned(table: Table) -> bytes:
+    """Encode a table so that, if it is large, a client can divide it by key without decoding it."""
+    if len(table.keys) < MIN_KEYS_TO_PARTITION:
+        return encode_table(table)
+    return join_partitions(list(map(encode_table, table.partition())))
+
+
+def join_partitions(partitions: Sequence[bytes]) -> bytes:
+    return b"".join([Fold(partition_bytes=map(len, partitions)).SerializeToString(), *partitions])
+
+
+def is_partitioned(raw: bytes) -> bool:
+    return raw.startswith(_INDEX_TAG)
+
+
+def split_partitions(raw: bytes) -> list[bytes]:
+    """Return the encoded partitions of any table. Only a table that is not partitioned has to be decoded for this."""
+    if not is_partitioned(raw):
+        return list(map(encode_table, decode_tables(raw).partition()))
+    ends = accumulate(_parse(raw[: len(_INDEX)]).partition_bytes, initial=len(_INDEX))
+    return [raw[start:stop] for start, stop in pairwise(ends)]
+
+
+TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure, is_partitioned, split_partitions, join_partitions)
 
 
 def check_table(raw: bytes) -> None:
     """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys."""
-    fold = _parse_table(raw)
-    keys = len(fold.key) + len(fold.failed_key)
+    parts = split_partitions(raw) if is_partitioned(raw) else [raw]
+    if len(parts) > 1 and len(_INDEX) + sum(map(len, parts)) != len(raw):
+        raise BadFrame("a partial result has data after its last partition")
+    keys = sum(len(fold.key) + len(fold.failed_key) for fold in map(_parse_table, parts))
     if keys > MAX_KEYS:
         raise BadFrame(f"a partial result has {keys} keys; the limit is {MAX_KEYS}")
 

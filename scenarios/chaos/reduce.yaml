@@ -9,8 +9,8 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    words: {run: "../../examples/reduce/words.py:Words", hosts: [one, two], service: {lognormal: {p50: 2ms, p99: 12ms}}}
-    count: {run: "../../examples/reduce/words.py:Count", hosts: [one, two, three], instances: 3, service: {lognormal: {p50: 5ms, p99: 50ms}}}
+    words: {run: "../reduce/counts.py:Words", hosts: [one, two], service: {lognormal: {p50: 2ms, p99: 12ms}}}
+    count: {run: "../reduce/counts.py:Count", hosts: [one, two, three], instances: 3, service: {lognormal: {p50: 5ms, p99: 50ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:

@@ -11,8 +11,8 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {}, one: {}, two: {}, three: {}}
   servers:
-    words: {run: "../../examples/reduce/words.py:Words", hosts: [one, two], instances: 2, service: {lognormal: {p50: 1ms, p99: 5ms}}}
-    count: {run: "../../examples/reduce/words.py:Count", hosts: [one, two, three], instances: 3, service: {lognormal: {p50: 2ms, p99: 20ms}}}
+    words: {run: "counts.py:Words", hosts: [one, two], instances: 2, service: {lognormal: {p50: 1ms, p99: 5ms}}}
+    count: {run: "counts.py:Count", hosts: [one, two, three], instances: 3, service: {lognormal: {p50: 2ms, p99: 20ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:

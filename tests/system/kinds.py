@@ -5,10 +5,19 @@ Everything is listed in `KINDS`, with one entry per kind of server and one line 
 
 from __future__ import annotations
 
-from typing import Callable, Literal, Mapping, NamedTuple
+import json
+from typing import Any, Callable, Iterator, Literal, Mapping, NamedTuple
 
 import palm
-from palm import ButterflyServer, ReduceServer, RegisteredServer, ScatterGatherServer, SinkServer, SourceServer
+from palm import (
+    ButterflyServer,
+    MapReduceServer,
+    ReduceServer,
+    RegisteredServer,
+    ScatterGatherServer,
+    SinkServer,
+    SourceServer,
+)
 
 Slots = list["bytes | None"]
 """The parts of a message in the order of their paths; None for one that ended without a result."""
@@ -98,6 +107,34 @@ class Fours(ReduceServer):
 
     def join(self, one, other):
         return one + other
+
+
+class Mapped(MapReduceServer):
+    """Gives all keys the same list, which `join` changes in place."""
+
+    def map(self, payload: bytes) -> Iterator[tuple[int, list[int]]]:
+        value = [len(payload), sum(payload)]
+        for key in keys_of(payload):
+            yield key, value
+
+    def join(self, one: list[int], other: list[int]) -> list[int]:
+        one += other
+        return one
+
+
+class MappedFours(MapReduceServer):
+    every = 4
+
+    def map(self, payload: bytes) -> list[tuple[int, str]]:
+        return [(key, f"{sum(payload)};") for key in keys_of(payload)]
+
+    def join(self, one: str, other: str) -> str:
+        return one + other
+
+
+def keys_of(payload: bytes) -> list[int]:
+    """Return up to three keys, which may repeat, in ascending order."""
+    return sorted(byte % 4 for byte in payload[: sum(payload) % 4])
 
 
 class Split(SourceServer):
@@ -191,6 +228,21 @@ def in_fours(messages: list[Slots]) -> list[Slots]:
     return [[payload] for payload in joined if payload]
 
 
+def mapped(messages: list[Slots], value_of: Callable[[bytes], list[int] | str]) -> list[Slots]:
+    """Return one pair per key, in the same order as `folded`."""
+    table: dict[int, Any] = {}
+    for slots in messages:
+        pairs = [(key, value_of(slot)) for slot in slots if slot is not None for key in keys_of(slot)]
+        for key, value in sorted(pairs, key=lambda pair: pair[0]):
+            table[key] = table[key] + value if key in table else value
+    return [[json.dumps(pair, separators=(",", ":")).encode()] for pair in table.items()]
+
+
+def mapped_in_fours(messages: list[Slots]) -> list[Slots]:
+    groups = [messages[at : at + 4] for at in range(0, len(messages), 4)]
+    return [pair for group in groups for pair in mapped(group, lambda p: f"{sum(p)};")]
+
+
 class Kind(NamedTuple):
     """A kind of server. `models` maps each function to its model, whose input depends on the server's position.
 
@@ -245,6 +297,8 @@ KINDS: dict[str, Kind] = {
     "passing": Kind(Passing, "meet", {"each": on_each(b"e")}),
     "fold": Kind(Fold, "fold", {"join": folded}),
     "fours": Kind(Fours, "fold", {"join": in_fours}),
+    "mapped": Kind(Mapped, "fold", {"join": lambda messages: mapped(messages, lambda p: [len(p), sum(p)])}),
+    "mapped_fours": Kind(MappedFours, "fold", {"join": mapped_in_fours}),
     "ordered": Kind(Ordered, "end", {"each": on_each(b"o")}),
     "ordered_in_child": Kind(OrderedInChild, "end", {"each": on_each(b"i")}),
     "ended": Kind(Ended, "end", {"swallow": lambda parts: [None]}),

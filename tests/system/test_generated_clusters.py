@@ -35,6 +35,13 @@ FIXED_CASES = (
         service_s=0.05,
     ),
     Case(
+        route=[Stage("work.two"), Stage("mapped.join"), Stage("work.tag")],
+        instances=3,
+        faults=(Fault(0.2, "crash", "mapped[1]", 7.0), Fault(0.5, "crash", "mapped[0]", 7.0)),
+        pause_s=0.05,
+        service_s=0.05,
+    ),
+    Case(
         route=[Fork("split.deal", [Stage("butterfly.tag")], [Stage("children.pair")], "zipped.all")],
         instances=2,
         faults=(

@@ -6,7 +6,7 @@ import numpy
 import pytest
 from hypothesis import strategies as st
 
-from palm import ReduceServer
+from palm import MapReduceServer, ReduceServer
 from palm.testing import check_reduction
 
 NUMBERS = st.integers(-99, 99).map(lambda number: b"%d" % number)
@@ -86,3 +86,43 @@ def test_wrong_key_or_result_type_is_reported() -> None:
         check_reduction(Keyed, NUMBERS)
     with pytest.raises(AssertionError, match="returns int, but must return bytes"):
         check_reduction(lambda one, other: 1, NUMBERS)
+
+
+class Letters(MapReduceServer):
+    def map(self, word: str) -> list[tuple[str, set[int]]]:
+        return [(letter, {8 * index}) for index, letter in enumerate(word)]
+
+    def union(self, one: set[int], other: set[int]) -> set[int]:
+        other |= one
+        return other
+
+
+class LettersInOne(Letters):
+    def without(self, one: set[int], other: set[int]) -> set[int]:
+        return one - other
+
+
+class LettersAsList(Letters):
+    def union(self, one, other):
+        return [*one, *other]
+
+
+class LettersWithoutHint(MapReduceServer):
+    def map(self, word):
+        yield word, (1, 2)
+
+    def first(self, one, other):
+        return one
+
+
+def test_map_reduce_is_checked_on_the_values_that_map_produces() -> None:
+    words = ["a", "ba", "cba"]
+    check_reduction(Letters, words, examples=30)
+    with pytest.raises(AssertionError, match=r"without is not associative: without\(without\(b'\[0\]'"):
+        check_reduction(LettersInOne, words, examples=30)
+    with pytest.raises(
+        AssertionError, match=r"union\(b'\[0\]', b'\[0\]'\) returned a value of type list that encoding"
+    ):
+        check_reduction(LettersAsList, words)
+    with pytest.raises(AssertionError, match=r"map\(b'a'\) returned a value of type tuple that encoding"):
+        check_reduction(LettersWithoutHint, words)

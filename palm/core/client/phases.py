@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
-from palm.core.client.reduction_merge import TableMerge
+from palm.core.client.reduction_merge import Merge
 from palm.core.message import Status
 
 DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
@@ -60,11 +60,11 @@ class Phase:
         """The number of the internal job that covers the rest of the route, or None if the reduction's results go
         directly to the caller.
         """
-        self.merge_requests: dict[int, tuple[Partial, TableMerge, int]] = {}
+        self.merge_requests: dict[int, tuple[Partial, Merge, int]] = {}
         """The unanswered merge requests, by sequence number. Each value in the dict holds the partial result being
         computed, the merge operation that the request belongs to, and the request's index within that operation.
         """
-        self.next_steps: list[tuple[Partial, TableMerge]] = []
+        self.next_steps: list[tuple[Partial, Merge]] = []
         """The merges of partial results that have received all of their answers and are ready for their next step."""
         self.backlog: deque[Emission] = deque()
         """The reduction results that are waiting until flow control allows them to be sent to the rest of the route."""

@@ -2,7 +2,8 @@
 
 Each partial result is a table of values by key. Small partial results are concatenated and sent to the reduce server as
 one request. Large partial results are first split by key. A key that has only one value needs no merging and stays at
-the client, and the other keys are spread over as many requests as necessary.
+the client, and the other keys are spread over as many requests as necessary. The workers of a map-reduce
+divide their large tables into partitions by key, which saves the client that work.
 """
 
 from __future__ import annotations
@@ -118,6 +119,41 @@ class TableMerge:
         failure = Failure("TOO_LARGE", "PayloadTooLarge", text, "", self._reducer.server, self._reducer.function)
         first = min(entry.first for entry in entries)
         return replace(entries[0], value=self._codec.encode_failure(failure), first=first, failed=True)
+
+
+class PartitionMerge:
+    """Merges partial results like `TableMerge`, but each partition of their keys separately, and without decoding."""
+
+    def __init__(self, tables: list[bytes], codec: TableCodec, reducer: Stage) -> None:
+        partitions = zip(*map(codec.split_partitions, tables), strict=True)
+        self._merges = [TableMerge(list(filter(None, parts)), codec, reducer) for parts in partitions]
+        self._origins: dict[int, tuple[TableMerge, int]] = {}
+        """For each unanswered request, the merge that has made it, and its index there."""
+        self._codec = codec
+
+    @property
+    def chunks(self) -> list[bytes]:
+        return [self._codec.join_partitions([b"".join(merge.chunks) for merge in self._merges])]
+
+    def requests(self) -> list[bytes]:
+        requests: list[bytes] = []
+        for merge in self._merges:
+            for index, request in enumerate(merge.requests()):
+                self._origins[len(requests)] = merge, index
+                requests.append(request)
+        return requests
+
+    def record_answer(self, index: int, table: bytes) -> bool:
+        merge, own_index = self._origins.pop(index)
+        merge.record_answer(own_index, table)
+        return not self._origins
+
+
+Merge = TableMerge | PartitionMerge
+
+
+def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage) -> Merge:
+    return (PartitionMerge if any(map(codec.is_partitioned, tables)) else TableMerge)(tables, codec, reducer)
 
 
 def _size(entries: list[FoldEntry]) -> int:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Collection, Mapping, NamedTuple
 
 from palm.core.message import Header, Peer, TaskKind
+from palm.core.parallel.span_planner import SpanPlanner
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
@@ -47,11 +48,17 @@ class Assigner:
     is not listed in `slots`, only the worker's overall capacity and flow control limit how many of its messages a
     worker gets. `is_concurrent` is true if a worker's functions run concurrently and may wait for one another. When
     functions run concurrently, the worker's capacity limit applies to each function separately rather than to all
-    functions together.
+    functions together. With `maps`, the server is a map-reduce, and only idle workers get messages.
     """
 
     def __init__(
-        self, table: UnitTable, workers: Mapping[Peer, Worker], slots: Mapping[str, int], *, is_concurrent: bool
+        self,
+        table: UnitTable,
+        workers: Mapping[Peer, Worker],
+        slots: Mapping[str, int],
+        *,
+        is_concurrent: bool,
+        maps: bool,
     ) -> None:
         self.balancer = Balancer(
             lambda header: [self._window(worker, header) for worker in workers.values() if not worker.paused]
@@ -62,7 +69,8 @@ class Assigner:
         """
         self._table = table
         self._workers = workers
-        self._slots = slots
+        self._planner = SpanPlanner() if maps else None
+        self._slots = {} if maps else slots  # the planner limits the workers' messages instead
         self._is_concurrent = is_concurrent
 
     def assign(self, now: int) -> Assignments:
@@ -91,12 +99,20 @@ class Assigner:
                     window for window in preferred if window.free_slots(now) and not window.health.failures
                 ] or windows
                 self.preferred_worker = None
+            for window in windows if self._planner else ():
+                if window.in_flight:
+                    window.ceiling = 0
             chosen = self.balancer.choose(head.header, windows, now, head.avoid)
             if chosen is None:
                 full_flows.add(head.flow)
                 continue
             suspects.must_yield = False
             (window, room), share = chosen, shares[head.flow]
+            if self._planner is not None:
+                peer, queued = window.destination.peer, min(room * len(workers), queue.counts[head.flow])
+                count = self._planner.start_span(workers[peer], workers.values(), head, queued, now)
+                self._assign_span(head, min(room, count), peer, result, now)
+                continue
             if share >= LARGE_SHARE and window.slots:
                 share = max(share, window.limit // 4)
             self._assign_from(queue, head, min(room, share), window.destination.peer, result, now)
@@ -123,6 +139,15 @@ class Assigner:
             ):
                 return head
         return None
+
+    def _assign_span(self, first: WorkUnit, count: int, peer: Peer, result: Assignments, now: int) -> None:
+        """Assign up to `count` messages to a worker, from `first` and the following units of the same flow and form."""
+        queue, head = self._table.queue, first
+        while count > 0 and head.header.form == first.header.form:
+            count -= self._assign_from(queue, head, count, peer, result, now)
+            if first.flow not in queue.counts:
+                return
+            [head] = (unit for unit in queue.heads() if unit.flow == first.flow)
 
     def _fill(self, peer: Peer, backlog: Backlog, max_count: int, result: Assignments, now: int) -> None:
         """Assign up to `max_count` messages from `backlog` to a worker, within the worker's flow control limits."""

@@ -39,14 +39,16 @@ class LostWork(NamedTuple):
 class Dispatch:
     """Keeps a leader's queue and its records of the workers consistent as messages finish, fail or are cancelled.
 
-    The `slots` and `is_concurrent` arguments are passed on to `Assigner`.
+    The arguments are passed on to `Assigner`.
     """
 
-    def __init__(self, slots: Mapping[str, int] | None = None, *, is_concurrent: bool = False) -> None:
+    def __init__(
+        self, slots: Mapping[str, int] | None = None, *, is_concurrent: bool = False, maps: bool = False
+    ) -> None:
         self.workers: dict[Peer, Worker] = {}
         """Every worker that has asked for work, including the leader itself."""
         self.table = UnitTable()
-        self._assigner = Assigner(self.table, self.workers, slots or {}, is_concurrent=is_concurrent)
+        self._assigner = Assigner(self.table, self.workers, slots or {}, is_concurrent=is_concurrent, maps=maps)
         self.balancer = self._assigner.balancer
 
     @property

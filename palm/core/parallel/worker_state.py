@@ -10,6 +10,18 @@ from palm.core.scheduling.send_window import Destination, SendWindow
 
 
 @dataclass(slots=True)
+class AssignedSpan:
+    """The messages of a map-reduce that a worker was given at once (see `palm.core.parallel.span_planner`)."""
+
+    form: int
+    started_at: int
+    finished_before: int
+    """How many messages the worker had finished before the span."""
+    overdue_at: int | None
+    """When to recall the messages that have not started, or None for never."""
+
+
+@dataclass(slots=True)
 class Worker:
     """The leader's record of one worker.
 
@@ -41,6 +53,8 @@ class Worker:
     repeated_at: int = 0
     """The time at which the worker was last sent its messages again because it was idle."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
+    spans: dict[int, AssignedSpan] = field(default_factory=dict)
+    """The latest span of each flow, in a map-reduce."""
 
     @property
     def unfinished(self) -> int:

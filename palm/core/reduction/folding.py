@@ -86,6 +86,8 @@ class PartialResult:
     size_bytes: int = 0
     failed: dict[Key, bytes] = field(default_factory=dict)
     """The encoded error of each key for which the reduce function has raised. It is sent instead of the key's value."""
+    encoded: bytes | None = None
+    """The table, if it has been encoded since the last message was added."""
 
     def span_from(self, start: int) -> Span:
         """Return the span without the messages before `start`, which have already been reported as absorbed."""
@@ -224,8 +226,13 @@ class Folding:
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
-    """Merge several partial results into one table. `tables` holds the entries of all the partial results, concatenated
-    in order, and is modified.
+    """Merge several partial results into one table, as described for `merge_entries`."""
+    return tables.select(merge_entries(tables, function, failed))
+
+
+def merge_entries(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[int]:
+    """Merge each key's entries into the first of them, and return the indices of those. `tables` holds the entries of
+    several partial results, concatenated in order.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
     encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
@@ -250,7 +257,7 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
             raise
         except BaseException as error:  # as in `Folding.add`
             values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
-    return tables.select(list(earliest.values()))
+    return list(earliest.values())
 
 
 class PartsJoin(Zip):

@@ -6,14 +6,19 @@ on the wire, so that most steps are loops in C.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, repeat
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from zlib import crc32
 
 import msgspec
 
 from palm.core.message import Failure
+
+PARTITIONS = 64
+"""The number of parts into which a large table is divided by key, so that the workers can merge them in parallel."""
 
 
 class FoldEntry(msgspec.Struct, frozen=True, gc=False):
@@ -90,6 +95,21 @@ class Table:
             None if identities is None else [identities[index] for index in indices],
         )
 
+    def partition(self) -> list[Table]:
+        """Split the table into `PARTITIONS` tables by a hash of the keys, which is the same in every process."""
+        has_identities = self.identities is None or any(self.identities)
+        names: Sequence[Any] = self.keys
+        if has_identities:
+            names = [group.encode() if isinstance(group, str) else group for group in self.groups()]
+        numbers = [checksum % PARTITIONS for checksum in map(crc32, names)]
+        if has_identities or any(self.failed):
+            return list(map(self.select, _scatter(range(len(numbers)), numbers)))
+        columns = [_scatter(column, numbers) for column in (self.keys, self.values, self.firsts)]
+        return [
+            Table(keys, values, firsts, [False] * len(keys), [""] * len(keys))
+            for keys, values, firsts in zip(*columns, strict=True)
+        ]
+
     def delivery_order(self) -> list[int]:
         """Return the indices of the entries, sorted by the first message with their key, and then by key."""
         first_at, key_at = self.firsts.__getitem__, self.keys.__getitem__
@@ -97,6 +117,13 @@ class Table:
         for _, indices in groupby(sorted(range(len(self.keys)), key=first_at), first_at):
             order += sorted(indices, key=key_at)  # twice as fast as one sort by pairs
         return order
+
+
+def _scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
+    """Append each item to the list with the corresponding number, without a loop in Python."""
+    lists: list[list[Any]] = [[] for _ in range(PARTITIONS)]
+    deque(map(list.append, map(lists.__getitem__, numbers), column), maxlen=0)
+    return lists
 
 
 class TableCodec(NamedTuple):
@@ -107,3 +134,6 @@ class TableCodec(NamedTuple):
     encode: Callable[[Table], bytes]
     decode: Callable[[bytes], Table]
     encode_failure: Callable[[Failure], bytes]
+    is_partitioned: Callable[[bytes], bool]
+    split_partitions: Callable[[bytes], list[bytes]]
+    join_partitions: Callable[[Sequence[bytes]], bytes]

@@ -51,7 +51,7 @@ class ErrorLog:
         self._last_logged[key] = now, 0
         repeats_text = f", {repeats} more times since this was last logged" if repeats else ""
         traceback_text = printable_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
-        message_text, extra = _describe_current_message(self._reduces and failure.function != "key")
+        message_text, extra = _describe_current_message(self._reduces and failure.function not in ("key", "map"))
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
         message_text += f", in try {tries} of {max_tries}" if max_tries > 1 else ""
         restore_logging()

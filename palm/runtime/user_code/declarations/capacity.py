@@ -26,6 +26,8 @@ class Capacity(NamedTuple):
     """Whether the function belongs to a reduction. A reduction combines each batch of messages into one partial
     result.
     """
+    maps: bool = False
+    """Whether the function belongs to a map-reduce, whose leader decides how many messages run together."""
 
     @property
     def slots(self) -> int:
@@ -42,7 +44,7 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
     if is_async and traits.join == "order":
         calls = 1
     is_plain = calls == 1 and not (is_async or options.process or options.batch or options.rate or traits.kind.reduces)
-    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.reduces)
+    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.reduces, traits.kind.maps)
 
 
 def published_slots(
@@ -53,14 +55,14 @@ def published_slots(
     The instance publishes these limits in its registry record, as `Instance.slots`. A limit of 0 means unlimited, and
     is used for a function whose messages may have to wait even when the function has free capacity. For example, a
     server that joins the branches of a route holds a message until the messages from the other branches arrive.
-    Likewise, the leader of a parallel server holds a message until its retry delay has passed.
+    Likewise, the leader of a parallel server holds a message until its retry delay has passed, and that of a
+    map-reduce until a worker is idle.
     """
 
     def slots(function: Function) -> int:
         involved = [function, *hooks.values()] if traits.scatter is not None else [function]
-        if traits.join != "arrival" or (
-            traits.kind.parallel and any(options_of(method).retries for method in involved)
-        ):
+        holds_retries = traits.kind.parallel and any(options_of(method).retries for method in involved)
+        if traits.join != "arrival" or holds_retries or traits.kind.maps:
             return 0
         slot_counts = [capacity_of(method, traits).slots for method in involved]
         # Each worker also holds one message in reserve, which must not take the place of another worker's.

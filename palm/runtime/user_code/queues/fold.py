@@ -15,7 +15,6 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Callable, NamedTuple, cast
-from weakref import ref
 
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
@@ -33,11 +32,13 @@ from palm.core.reduction.folding import (
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key, encoding_and_identity
 from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
+from palm.payloads.pairs import PairCodec
 from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.queues.map_folding import MapFolding
 from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
@@ -56,18 +57,20 @@ class ReductionSettings(NamedTuple):
     """The settings of a server that reduces messages.
 
     `key` is the server's key function; if there is none, all messages are reduced together. `every` is the number of
-    messages that are reduced into each emitted result.
+    messages that are reduced into each emitted result. `maps` is true for a map-reduce.
     """
 
     key: Callable[[bytes], object] | None = None
     every: int = 0
+    maps: bool = False
 
     @classmethod
     def of(cls, traits: Traits) -> ReductionSettings | None:
         """Return the server's reduction settings, or None if it is not a reducer."""
         if not traits.kind.reduces:
             return None
-        return cls(None if traits.key is None else with_codec(traits.key, "key", keys=True), traits.every)
+        key = None if traits.key is None else with_codec(traits.key, "key", keys=True)
+        return cls(key, traits.every, traits.kind.maps)
 
 
 class FoldQueue:
@@ -79,12 +82,11 @@ class FoldQueue:
         self._context = context
         self._name = name
         self._make = make
-        self._latest: ref[RunningFold] | None = None
 
     def submit(self, effect: Invoke) -> None:
         fold = self._make(effect)
+        previous = next(reversed(self._context.reporter.open.get(effect.batch.header.job, {})), None)
         self._context.reporter.add(self._name, fold)
-        previous, self._latest = self._latest and self._latest(), ref(fold)
         if isinstance(previous, FoldCall) and isinstance(fold, FoldCall):
             fold.continue_from(previous)
         fold.start()
@@ -95,9 +97,9 @@ class FoldQueue:
             fold.withdraw()
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
-        """Do nothing. The messages of a batch are reduced together, so a single message cannot be cancelled and
-        returned to its sender.
-        """
+        """Skip the rest of a map-reduce's batch. Other reductions have short batches, which are reduced together."""
+        if isinstance(invocation, FoldCall) and invocation.maps:
+            invocation.abandoned = range(len(invocation.order))
 
 
 class RunningFold(Invocation, ABC):
@@ -192,7 +194,7 @@ class RunningFold(Invocation, ABC):
         payloads: list[Payload] = []
         statuses = bytearray()
         for result in partials:
-            table, first = encode_partial(result), len(sequences)
+            table, first = encode_partial(result) if result.encoded is None else result.encoded, len(sequences)
             span = result.span_from(start)
             sequences += span.sequences
             if len(table) > PAYLOAD_CEILING_BYTES:
@@ -209,7 +211,7 @@ class RunningFold(Invocation, ABC):
 class _SharedTables:
     """The partial results of consecutive batches of one job."""
 
-    folding: Folding
+    folding: Folding | MapFolding
     calls: list[FoldCall]
     """The unreported batches, in order. All are reported when the last has been handled."""
     report_at: int | None = None
@@ -220,21 +222,32 @@ class _SharedTables:
 class FoldCall(RunningFold):
     """A reduction whose user functions run in the instance's own process instead of in child processes."""
 
-    def __init__(self, context: CallContext, name: str, reducing: ReductionSettings, effect: Invoke) -> None:
+    def __init__(
+        self, context: CallContext, name: str, reducing: ReductionSettings, pairs: PairCodec | None, effect: Invoke
+    ) -> None:
         super().__init__(context, name, effect)
+        self.maps = pairs is not None
         function: Any = context.outcomes.function(name)  # a reducer takes two payloads
         check_first = getattr(function, DECODER_ATTRIBUTE, None)
         checked_value = partial(_checked_value, self._limit)
         self._code = UserCode(
             function, reducing.key, check_first, _checked_key, checked_value, self._limit, _is_cancelled
         )
-        self._shared = _SharedTables(Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes), [self])
+        folding: Folding | MapFolding
+        if pairs is None:
+            folding = Folding(self._code, every=reducing.every, limit_bytes=self._partial_bytes)
+        else:
+            mapper, every = context.outcomes.function("map"), reducing.every
+            folding = MapFolding(
+                mapper, function, pairs, every=every, max_value_bytes=self._limit, is_cancelled=_is_cancelled
+            )
+        self._shared = _SharedTables(folding, [self])
         self._first_sequence = effect.batch.sequences[self.order[0]]
         """The sequence number of the first message that has not been reported."""
         self._last_sequence = effect.batch.sequences[self.order[-1]]
         # Only a leader's own batches (which have negative ids) from an earlier stage make room without a table.
         may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
-        self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
+        self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait and not self.maps else 0
 
     def continue_from(self, previous: FoldCall) -> None:
         """Add this batch to the partial results of the previous batch, if they are still unreported and end where this
@@ -261,7 +274,7 @@ class FoldCall(RunningFold):
 
     def _run_each(self) -> Iterator[object]:
         """Add each message to the reduction, and yield its outcome in the format described for `_item_outcomes`."""
-        batch, add = self.effect.batch, self._shared.folding.add
+        batch, folding = self.effect.batch, self._shared.folding
         work = Work(batch, self.effect.expires, self._context.host.now, invocation=self)
         CURRENT.set(work)
         RING.set(self._context.ring)
@@ -277,9 +290,13 @@ class FoldCall(RunningFold):
                         outcome = copy_context().run(self._fold_tables, index, payloads[index], self.attempt(index))
                     else:
                         parts = decode_parts(payloads[index]) if form else (payloads[index],)
-                        if errors := copy_context().run(add, int(sequences[index]), parts):
+                        if isinstance(folding, MapFolding):
+                            copy_context().run(
+                                folding.add, int(sequences[index]), parts, partial(self._error_for, index)
+                            )
+                        elif errors := copy_context().run(folding.add, int(sequences[index]), parts):
                             for key, key_error in errors.items():
-                                self._shared.folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
+                                folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
                 except UserCodeError as user_error:
                     outcome = Status.CANCELLED
                     if not self.is_cancelled(index):
@@ -287,19 +304,28 @@ class FoldCall(RunningFold):
                 except BadFrame as error:
                     text = f"received invalid input: {error}"
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
+            # The list only grows, so the batch that reports the tables has always passed this test.
+            if isinstance(folding, MapFolding) and index == self.order[-1] and self is self._shared.calls[-1]:
+                folding.encode_partials(partial(self._error_for, index))
             yield outcome
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
-        table = fold_tables(decode_tables(payload), self._code.combine, partial(self._key_failed, index))
-        return self._encode_table(table, attempt)
+        folding, tables, failed = self._shared.folding, decode_tables(payload), partial(self._key_failed, index)
+        if isinstance(folding, MapFolding):
+            return self._encode_table(folding.merge(tables, failed), attempt)
+        return self._encode_table(fold_tables(tables, self._code.combine, failed), attempt)
 
     def _key_failed(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
         if self.is_cancelled(index):
             raise user_error  # the calls for the remaining keys would count as clean-up, and run to their end
+        return self._error_for(index, user_error, key)
+
+    def _error_for(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
         return self._fail_key(index, key, self._user_failure(user_error, self.attempt(index)))
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
-        name = "key" if user_error.key is None else self._name
+        hook = "map" if self.maps else "key"
+        name = hook if user_error.key is None else self._name
         return self._context.outcomes.exception_failure(name, user_error.error, attempt)
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
@@ -313,7 +339,8 @@ class FoldCall(RunningFold):
             return
         if self is not self._shared.calls[-1]:
             return
-        host, keys = self._context.host, self._shared.folding.open_keys(self._last_sequence + 1)
+        host, folding = self._context.host, self._shared.folding
+        keys = folding.open_keys(self._last_sequence + 1) if isinstance(folding, Folding) else 0
         if keys >= MIN_KEYS_TO_WAIT and host.now() < self._may_wait_until:
             self._shared.report_at = host.now() + min(keys * WAIT_PER_KEY_NS, MAX_WAIT_NS)
             self._report_all_but_last()  # this may start the next batch, which ends the wait

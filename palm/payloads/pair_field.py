@@ -1,0 +1,109 @@
+"""Copies, checks and encodes the keys or the values of a map-reduce (see `palm.payloads.pairs`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields, is_dataclass
+from math import isfinite
+from typing import Any, get_args, get_origin
+
+import msgspec
+
+from palm.payloads import marks
+from palm.payloads.codecs import PICKLE, json_codec_of
+from palm.payloads.json_codec import encode_marked
+from palm.payloads.values import ValueCodec
+
+_SCALARS = (bytes, str, int, float, bool)
+
+
+class BadPair(ValueError):
+    """A key or value cannot be stored in a table. The text starts with a verb, to follow the function's name."""
+
+
+class PairField:
+    """One side of a map-reduce's pairs. `name` is "key" or "value", and a missing hint is `Any`.
+
+    A *plain* type is a scalar or a tuple of plain types. Its values are immutable, and their encoding is exact, so a
+    whole column of them can be checked and encoded in C.
+    """
+
+    def __init__(self, name: str, hint: Any, *, is_pickled: bool) -> None:
+        self.hint = hint
+        self.scalars = set() if is_pickled else _scalars_of(hint)
+        """The types of which a plain type consists. The set is empty for any other type."""
+        self.codec = PICKLE if is_pickled else _UNTYPED if hint is Any else json_codec_of(hint, "state")
+        self._name = name
+
+    def is_plain(self, column: Sequence[Any]) -> bool:
+        """Whether the hint is plain, and all values have exactly its types and can be encoded."""
+        return bool(self.scalars) and _has_type(column, self.hint)
+
+    def round_trip(self, value: Any) -> tuple[Any, bytes]:
+        """Return a copy of the value as another worker would decode it, and its encoding. Raises BadPair unless the
+        copy equals the value.
+        """
+        try:
+            encoded = self.codec.encode(value)
+            copy = self.codec.decode(encoded)
+            is_unchanged = self.codec is PICKLE or _are_equal(copy, value)
+        except Exception as error:  # encoding or comparing an arbitrary value may raise anything
+            raise BadPair(f"returned a {self._name} that is not {self.codec.kind}: {error}") from error
+        if not is_unchanged:
+            raise BadPair(
+                f"returned a {self._name} of type {type(value).__name__} that encoding as {self.codec.kind} would "
+                "change: give the exact types in the hint, or use codec='pickle'"
+            )
+        return copy, encoded
+
+    def copy(self, value: Any) -> Any:
+        return self.round_trip(value)[0]
+
+
+def _scalars_of(hint: Any) -> set[type]:
+    if get_origin(hint) is not tuple:
+        return {hint} if hint in _SCALARS else set()
+    items = [_scalars_of(item) for item in get_args(hint)]
+    return set().union(*items) if all(items) else set()
+
+
+def _has_type(column: Sequence[Any], hint: Any) -> bool:
+    items = get_args(hint)
+    if not set(map(type, column)) <= {tuple if items else hint}:
+        return False
+    if items and column:
+        return set(map(len, column)) == {len(items)} and all(map(_has_type, zip(*column, strict=True), items))
+    if hint is float:
+        return all(map(isfinite, column))
+    try:
+        return hint is bytes or bool(msgspec.json.encode(column))
+    except ValueError:  # a string with a lone surrogate, or an integer with thousands of digits
+        return False
+
+
+def _are_equal(copy: Any, value: Any) -> bool:
+    """Compare like `==`, except that dataclasses without equality are compared by their fields."""
+    if copy == value:
+        return True
+    if type(copy) is not type(value):
+        return False
+    if isinstance(value, list | tuple):
+        return len(copy) == len(value) and all(map(_are_equal, copy, value))
+    if isinstance(value, dict):
+        return copy.keys() == value.keys() and all(_are_equal(copy[key], item) for key, item in value.items())
+    if not is_dataclass(value):
+        return False
+    return all(_are_equal(getattr(copy, field.name), getattr(value, field.name)) for field in fields(value))
+
+
+def _encode_untyped(value: Any) -> bytes:
+    if type(value) is bytes:
+        return msgspec.json.encode(value) + marks.BASE64
+    return encode_marked(value, "state")
+
+
+def _decode_untyped(encoded: bytes) -> Any:
+    return msgspec.json.decode(encoded, type=bytes if encoded.endswith(marks.BASE64) else Any)
+
+
+_UNTYPED = ValueCodec("bytes or JSON without a type hint", _decode_untyped, _encode_untyped)

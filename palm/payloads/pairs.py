@@ -1,0 +1,141 @@
+"""Converts the pairs of a map-reduce between Python objects and the entries of a table.
+
+An entry's value is the whole pair, such as `["word",12]`, because that is the result that the caller gets. A client
+therefore handles the tables like those of any other reduction.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable, Mapping
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from palm.core.reduction.keys import EncodedKey, encoding_and_identity
+from palm.payloads.keys import encode_key
+from palm.payloads.marks import BASE64
+from palm.payloads.pair_field import BadPair, PairField
+
+ENTRY_BYTES = 24
+"""The size of a table's entry without its key and value."""
+
+_DICT_ITEMS: Any = type({}.items())
+_JSON = msgspec.json.Encoder()
+_RAW_PAIR = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw])
+
+
+class PairCodec:
+    """The codec for one function's pairs. Raises TypeError if JSON cannot represent a hint.
+
+    In a worker's dict, a key of a plain type stands for itself, and any other key is a `Key` of
+    `palm.core.reduction.keys`. Such a key need not be hashable, and is equal to the same keys in every process.
+    """
+
+    def __init__(self, key_hint: Any, value_hint: Any, *, is_pickled: bool) -> None:
+        self.key = PairField("key", key_hint, is_pickled=is_pickled)
+        self.value = PairField("value", value_hint, is_pickled=is_pickled)
+        self._is_pickled = is_pickled
+        self._has_plain_keys = bool(self.key.scalars) and float not in self.key.scalars  # 0.0 equals -0.0
+        self.has_fixed_values = bool(self.value.scalars) and self.value.scalars <= {int, float, bool}
+        """Whether combining two values gives a value of about the same size."""
+        self._scalars = self.key.scalars | self.value.scalars
+        self._plain_decoder: Any = None
+        # In a text that has both, the strings that need a mark cannot be told from the others.
+        if self._has_plain_keys and self.value.scalars and not {bytes, str} <= self._scalars:
+            fields = [("key", key_hint), ("value", value_hint)]
+            self._plain_decoder = msgspec.json.Decoder(msgspec.defstruct("Pair", fields, array_like=True, gc=False))
+
+    # -- from `map` ---------------------------------------------------------------------------------------------------
+
+    def read(self, pairs: Any) -> tuple[list[Any], list[Any], int]:
+        """Return the keys and values that `map` has produced, and the encoded size of the values. No value is shared
+        with the caller or with another pair, unless it is immutable. Raises BadPair for an invalid pair.
+        """
+        if isinstance(pairs, Mapping):
+            pairs = pairs.items()
+        if not isinstance(pairs, Iterable | None):
+            raise BadPair(f"returned {type(pairs).__name__}, but must return or yield (key, value) pairs")
+        keys: list[Any] = []
+        values: list[Any] = []
+        size_bytes, has_plain_keys, has_plain_values = 0, self._has_plain_keys, bool(self.value.scalars)
+        if type(pairs) is _DICT_ITEMS and has_plain_keys and has_plain_values:
+            keys, values, pairs = list(pairs.mapping), list(pairs.mapping.values()), None
+        for pair in () if pairs is None else pairs:
+            if not isinstance(pair, tuple | list) or len(pair) != 2:
+                raise BadPair(f"produced {type(pair).__name__} where a (key, value) pair is needed")
+            key, value = pair
+            if not has_plain_values:  # copy it now, because a generator may change the value when it continues
+                value, encoded = self.value.round_trip(value)
+                size_bytes += len(encoded)
+            keys.append(key if has_plain_keys else self._key_for(key))
+            values.append(value)
+        if has_plain_keys and not self.key.is_plain(keys):
+            keys = list(map(self.key.copy, keys))
+        if has_plain_values:
+            if not self.value.is_plain(values):
+                values = list(map(self.value.copy, values))
+            size_bytes = len(_JSON.encode(values))
+        return keys, values, size_bytes
+
+    def _key_for(self, key: Any) -> Any:
+        copy, encoded = self.key.round_trip(key)
+        return copy if type(copy) in (bytes, str) else encode_key(lambda _: encoded, copy)
+
+    def size_of(self, keys: list[Any]) -> int:
+        """Return an upper bound for the size of these keys' entries, without the values. An entry has its key twice."""
+        if self.key.hint is bytes and self._has_plain_keys:
+            key_bytes = sum(map(len, keys)) * 7 // 3  # once in base64
+        elif self._has_plain_keys:
+            key_bytes = 2 * len(_JSON.encode(keys))
+        else:
+            key_bytes = sum(2 * len(self._encode_key(key)) + len(encoding_and_identity(key)[1]) for key in keys)
+        return key_bytes + ENTRY_BYTES * len(keys)
+
+    # -- tables -------------------------------------------------------------------------------------------------------
+
+    def table_keys(self, keys: list[Any]) -> tuple[list[bytes], list[str]]:
+        """Return the encodings and the identities of these keys. Plain keys are equal if their encodings are."""
+        if not self._has_plain_keys:
+            forms = list(map(encoding_and_identity, keys))
+            return [encoded for encoded, _ in forms], [identity for _, identity in forms]
+        if self.key.hint is str:
+            keys = list(map(str.encode, keys))
+        elif self.key.hint is not bytes:
+            keys = _JSON.encode_lines(keys).split(b"\n")[:-1]
+        return keys, [""] * len(keys)
+
+    def encode_plain(self, keys: list[Any], values: list[Any]) -> list[bytes] | None:
+        """Encode all pairs at once, or return None if they must go through `encode`."""
+        if self._plain_decoder is None or not self.value.is_plain(values):
+            return None
+        lines = _JSON.encode_lines(zip(keys, values, strict=True))
+        if bytes in self._scalars:
+            lines = lines.replace(b'",', b'"%b,' % BASE64).replace(b'"]', b'"%b]' % BASE64)
+        return lines.split(b"\n")[:-1]
+
+    def encode(self, key: Any, value: Any) -> bytes:
+        """Encode one pair. Raises BadPair if that would change the value."""
+        encoded_key, (copy, encoded) = self._encode_key(key), self.value.round_trip(value)
+        if self._is_pickled:
+            return pickle.dumps((pickle.loads(encoded_key), copy))
+        return b"[%b,%b]" % (encoded_key, encoded)
+
+    def _encode_key(self, key: Any) -> bytes:
+        return key.encoded if type(key) is EncodedKey else self.key.codec.encode(key)
+
+    def decode(self, pairs: list[bytes]) -> tuple[list[Any], list[Any]]:
+        """Return the keys and the values of encoded pairs. The keys can only be encoded again, and not compared."""
+        if self._plain_decoder is not None:
+            rows = self._plain_decoder.decode_lines(b"\n".join(pairs))
+            return list(map(attrgetter("key"), rows)), list(map(attrgetter("value"), rows))
+        decoded = list(map(self._decode_one, pairs))
+        return [EncodedKey(key, "") for key, _ in decoded], [value for _, value in decoded]
+
+    def _decode_one(self, pair: bytes) -> tuple[bytes, Any]:
+        if self._is_pickled:
+            key, value = self.value.codec.decode(pair)
+            return pickle.dumps(key), value
+        comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
+        return pair[1:comma], self.value.codec.decode(pair[comma + 1 : -1])

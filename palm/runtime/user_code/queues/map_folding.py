@@ -1,0 +1,198 @@
+"""Maps messages to pairs and folds the pairs as Python objects, for a `MapReduceServer`.
+
+A reduction must give the same result wherever its tables are cut, so the reduce function must not be able to tell a
+value that has stayed in memory from one that has been in a table. Each mutable value is therefore copied through its
+codec when `map` produces it. From then on only the fold refers to it, and the function may change it in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from sys import getrefcount
+from typing import Any
+
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserCodeError, merge_entries
+from palm.core.reduction.tables import Table
+from palm.errors import BadFrame
+from palm.payloads.pair_field import BadPair
+from palm.payloads.pairs import PairCodec
+from palm.runtime.user_code.results.routing import RefusedResult
+from palm.wire.fold import encode_partitioned
+
+MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
+"""The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
+
+NUMBER_GROWTH_BYTES = 8
+"""How much longer the encoding of a number is expected to get as others are added to it."""
+
+KeyFailed = Callable[[UserCodeError, bytes], bytes]
+"""Returns the encoded error that replaces the value of a key."""
+
+_MISSING: Any = object()
+
+
+class MapFolding:
+    """Combines messages, added in order of sequence number, into as few partial results as possible.
+
+    A new partial result is started after a gap in the sequence numbers, at each multiple of `every`, and when a table
+    might no longer fit in a message.
+    """
+
+    def __init__(
+        self,
+        mapper: Callable[[bytes], Any],
+        function: Callable[[Any, Any], Any],
+        codec: PairCodec,
+        *,
+        every: int,
+        max_value_bytes: int,
+        is_cancelled: Callable[[], bool],
+    ) -> None:
+        self.partials: list[PartialResult] = []
+        self._map = mapper
+        self._function = function if codec.value.scalars else _with_own_results(function, codec.value.copy)
+        self._codec = codec
+        self._every = every
+        self._max_value_bytes = max_value_bytes
+        self._is_cancelled = is_cancelled
+
+    def add(self, sequence: int, payloads: Sequence[bytes], failed: KeyFailed) -> None:
+        """Add all payloads of a message. Raises `UserCodeError`, and adds none of them, if `map` fails."""
+        keys, values, value_bytes = self._pairs_of(payloads)
+        partial = self._partial_for(sequence, len(keys), self._codec.size_of(keys) + value_bytes)
+        self._fold(partial, keys, values, failed)
+        new_keys = list(islice(reversed(partial.values), len(partial.values) - len(partial.firsts)))
+        if self._codec.has_fixed_values and keys:
+            value_bytes = (value_bytes // len(keys) + NUMBER_GROWTH_BYTES) * len(new_keys)
+        partial.size_bytes += self._codec.size_of(new_keys) + value_bytes
+        partial.firsts += [sequence] * len(new_keys)
+        partial.count += 1
+        partial.encoded = None
+
+    def _pairs_of(self, payloads: Sequence[bytes]) -> tuple[list[Any], list[Any], int]:
+        keys: list[Any] = []
+        values: list[Any] = []
+        value_bytes = 0
+        try:
+            is_interruptible = True  # noqa: F841  # see `signal_guard`
+            for payload in payloads:
+                more_keys, more_values, more_bytes = self._codec.read(self._map(payload))
+                keys += more_keys
+                values += more_values
+                value_bytes += more_bytes
+        except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
+            raise
+        except BaseException as error:  # anything else that user code raises fails the message
+            raise UserCodeError(None, _refusal_for(error)) from error
+        return keys, values, value_bytes
+
+    def _partial_for(self, sequence: int, key_count: int, size_bytes: int) -> PartialResult:
+        if self.partials:
+            last = self.partials[-1]
+            is_next = sequence == last.first + last.count and not (self._every and sequence % self._every == 0)
+            has_room = len(last.values) + key_count <= MAX_KEYS and last.size_bytes + size_bytes <= MAX_TABLE_BYTES
+            if is_next and has_room and last.count < MAX_SPAN:
+                return last
+        self.partials.append(PartialResult(sequence))
+        return self.partials[-1]
+
+    def _fold(self, partial: PartialResult, keys: list[Any], values: list[Any], failed: KeyFailed) -> None:
+        table, function, get = partial.values, self._function, partial.values.get
+        pairs = zip(keys, values, strict=True)
+        for key, value in pairs:
+            before = get(key, _MISSING)
+            if before is not _MISSING:
+                try:
+                    is_interruptible = True  # see `signal_guard`
+                    value = function(before, value)  # `_combine`, without the cost of its call
+                    if type(value) is not type(before):
+                        value = self._codec.value.copy(value)
+                    is_interruptible = False
+                except KeyboardInterrupt:  # as in `_pairs_of`
+                    raise
+                except BaseException as error:  # fails the key, and no message
+                    is_interruptible = False  # noqa: F841  # read from the stack
+                    if key not in partial.failed:
+                        [encoded_key], _ = self._codec.table_keys([key])
+                        partial.failed[key] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                    if self._is_cancelled():  # further calls would count as clean-up, and run to their end
+                        skipped = dict(pairs)
+                        table.update(skipped)
+                        partial.failed.update(dict.fromkeys(skipped, partial.failed[key]))
+                    continue
+            table[key] = value
+
+    def _combine(self, left: Any, right: Any) -> Any:
+        is_interruptible = True  # noqa: F841  # see `signal_guard`
+        value = self._function(left, right)
+        return value if type(value) is type(left) else self._codec.value.copy(value)
+
+    def encode_partials(self, failed: KeyFailed) -> None:
+        """Set `encoded` in each partial result. The codecs may call user code, so this runs on the user's thread."""
+        for partial in self.partials:
+            if partial.encoded is None:
+                keys, values = list(partial.values), list(partial.values.values())
+                has_failed = [False] * len(keys)
+                if partial.failed:
+                    values = list(map(partial.failed.get, keys, values))
+                    has_failed = [key in partial.failed for key in keys]
+                encoded_keys, identities = self._codec.table_keys(keys)
+                table = Table(encoded_keys, values, partial.firsts, has_failed, identities)
+                partial.encoded = encode_partitioned(self._with_encoded_pairs(table, keys, failed))
+
+    def merge(self, tables: Table, failed: KeyFailed) -> Table:
+        """Merge concatenated tables, whose failed entries come last, into one. `tables` is modified."""
+        count = tables.failed.count(False)
+        try:
+            keys, tables.values[:count] = self._codec.decode(tables.values[:count])
+        except Exception as error:  # a type's own validators can raise anything
+            raise BadFrame(f"a partial result does not have the types of this worker's hints: {error}") from error
+        keys += tables.keys[count:]
+
+        def on_error(user_error: UserCodeError, key: bytes) -> bytes:
+            return failed(UserCodeError(key, _refusal_for(user_error.error)), key)
+
+        indices = merge_entries(tables, self._combine, on_error)
+        return self._with_encoded_pairs(tables.select(indices), [keys[index] for index in indices], failed)
+
+    def _with_encoded_pairs(self, table: Table, keys: list[Any], failed: KeyFailed) -> Table:
+        """Replace each value in the table with its encoded pair, or with an error if it is refused."""
+        pairs = None if any(table.failed) else self._codec.encode_plain(keys, table.values)
+        if pairs is not None and max(map(len, pairs), default=0) <= self._max_value_bytes:
+            table.values = pairs
+            return table
+        for index, encoded_key in enumerate(table.keys):
+            try:
+                if not table.failed[index]:
+                    table.values[index] = self._encode_pair(keys[index], table.values[index])
+            except (BadPair, RefusedResult) as error:
+                table.values[index] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                table.failed[index] = True
+        return table
+
+    def _encode_pair(self, key: Any, value: Any) -> bytes:
+        pair = self._codec.encode(key, value)
+        if len(pair) > self._max_value_bytes:
+            text = f"returned {len(pair)} bytes, over the limit of {self._max_value_bytes} (keep less for each key)"
+            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+        return pair
+
+
+def _with_own_results(function: Callable[[Any, Any], Any], copy: Callable[[Any], Any]) -> Callable[[Any, Any], Any]:
+    """Wrap a reduce function so that a result is copied if something else refers to it, as to a constant or a cache.
+
+    Copying every result would make appending to a list quadratic.
+    """
+
+    def combine(left: Any, right: Any) -> Any:
+        value, unshared = function(left, right), object()
+        is_own = value is left or value is right or getrefcount(value) == getrefcount(unshared)
+        return value if is_own else copy(value)
+
+    return combine
+
+
+def _refusal_for(error: BaseException) -> BaseException:
+    return RefusedResult("BAD_RESULT", "TypeError", str(error)) if isinstance(error, BadPair) else error

@@ -1,0 +1,359 @@
+"""A `MapReduceServer` gives the results of a plain loop, however its messages are grouped into tables."""
+
+import os
+import pickle
+import time
+from collections import Counter
+from collections.abc import ItemsView, Iterable, Iterator
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from random import Random
+from typing import Any, NamedTuple
+
+import numpy
+import pydantic
+import pytest
+
+import palm
+from palm import MapReduceServer, RegisteredServer
+from palm.core.client import reduction_merge
+from palm.core.client.reduction import Reduction
+from palm.errors import BadRequest, MessageFailed
+from palm.runtime.user_code.queues import map_folding
+from palm.testing.simulate import Simulation, simulate
+from palm.wire import fold
+
+SEEDS = range(12 if os.environ.get("PALM_ALL_EXAMPLES") else 1)
+
+
+@dataclass
+class Place:
+    name: str
+    visits: list[int]
+
+
+@dataclass(eq=False)
+class Span:
+    low: int
+    high: int
+
+
+class Order(pydantic.BaseModel):
+    items: list[bytes]
+    note: str = ""
+
+
+class Total(NamedTuple):
+    text: str
+    size: float
+
+
+def extend(one, other):
+    one += other
+    return one
+
+
+def prepend(one, other):
+    other[:0] = one
+    one.clear()
+    return other
+
+
+def visit(one, other):
+    one.visits += other.visits
+    return one
+
+
+KEYS = {
+    "bytes": (bytes, lambda n: b'\xff",' * n),
+    "str": (str, lambda n: 'é",\n' * n),
+    "int": (int, lambda n: True if n == 1 else 10**n),
+    "float": (float, lambda n: [0.0, -0.0, 1, 1.0, 0.5][n]),
+    "tuple": (tuple[str, int], lambda n: ("a,", n)),
+    "optional": (str | None, lambda n: [None, "", "null", "None", "a"][n]),
+    "decimal": (Decimal, lambda n: Decimal(["1.0", "1.00", "1", "2", "0"][n])),
+    "date": (date, lambda n: date(2026, 1, 1 + n)),
+    "unhashable": (Place, lambda n: Place("a", [n])),
+    "untyped": (Any, lambda n: [b"", "", None, 1, b"1"][n]),
+}
+VALUES = {
+    "int": (int, lambda n: n, int.__add__),
+    "str": (str, lambda n: f'{n}",', str.__add__),
+    "bytes": (bytes, lambda n: b"%d\xff" % n, bytes.__add__),
+    "tuple": (tuple[float, int], lambda n: (n, 1), lambda a, b: (a[0] + b[0], a[1] + b[1])),
+    "extended": (list[int], lambda n: [n], extend),
+    "prepended": (list[int], lambda n: [n], prepend),
+    "set": (set[str], lambda n: {str(n % 7)}, set.__ior__),
+    "dataclass": (Place, lambda n: Place("a", [n]), visit),
+    "model": (Order, lambda n: Order(items=[b"%d" % n]), lambda a, b: Order(items=a.items + b.items)),
+    "named": (Total, lambda n: Total(str(n), 0.5), lambda a, b: Total(a.text + b.text, a.size + b.size)),
+    "untyped": (Any, lambda n: [n], extend),
+}
+TYPES = [(key, "str") for key in KEYS if key != "str"] + [("str", value) for value in VALUES]
+TYPES += [("bytes", "int"), ("bytes", "bytes"), ("bytes", "model"), ("untyped", "untyped")]
+
+
+def server_for(key_hint, value_hint, pairs_of, combine, codec="json"):
+    class Pairs(MapReduceServer):
+        def map(self, number: int) -> Iterable[tuple[key_hint, value_hint]]:
+            return pairs_of(number)
+
+        @palm.function(codec=codec)
+        def add(self, one: value_hint, other: value_hint) -> value_hint:
+            return combine(one, other)
+
+    return Pairs
+
+
+def run(server, payloads, returns, *, instances=3, seed=0):
+    """Return a job's results and errors."""
+    with Simulation(seed=seed) as sim:
+        sim.serve(server, name="pairs", instances=instances)
+        outcomes = list(sim.client().map(payloads, "pairs.add", returns=returns, errors="yield"))
+    errors = [outcome for outcome in outcomes if isinstance(outcome, MessageFailed)]
+    return [outcome for outcome in outcomes if not isinstance(outcome, MessageFailed)], errors
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("key", "value"), TYPES)
+def test_results_are_those_of_a_plain_loop(key, value, seed, monkeypatch):
+    """All pairs of a message share one value, and every fifth message raises after it has yielded its pairs."""
+    (key_hint, key_of), (value_hint, value_of, combine) = KEYS[key], VALUES[value]
+    random = Random(f"{key} {value} {seed}")
+    monkeypatch.setattr(map_folding, "MAX_SPAN", random.choice([1, 3, 100]))
+    monkeypatch.setattr(fold, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", random.choice([200, 10**6]))
+    choices = [random.choices(range(5), k=random.randrange(5)) for _ in range(20)]
+
+    def pairs_of(number):
+        shared = value_of(number)
+        for choice in choices[number]:
+            yield key_of(choice), shared
+        if number % 5 == 4:
+            raise ValueError("bad message")
+
+    keys, values = [], []
+    for number in (number for number in range(20) if number % 5 != 4):
+        for one_key, one_value in pairs_of(number):
+            if one_key in keys:
+                values[keys.index(one_key)] = combine(values[keys.index(one_key)], deepcopy(one_value))
+            else:
+                keys.append(one_key)
+                values.append(deepcopy(one_value))
+    if key == "untyped":  # without a hint, the caller reads bytes as base64
+        keys = [{b"": "", b"1": "MQ=="}.get(one, one) for one in keys]
+
+    server = server_for(key_hint, value_hint, pairs_of, combine)
+    results, errors = run(server, range(20), tuple[key_hint, value_hint], seed=seed)
+    assert len(results) == len(keys) and all(pair in results for pair in zip(keys, values, strict=True))
+    assert sorted((error.sequence, error.function) for error in errors) == [(n, "map") for n in (4, 9, 14, 19)]
+
+
+@pytest.mark.parametrize(
+    ("hint", "good", "bad", "text"),
+    [
+        (int, 1, ("k", "1"), "a value that is not int"),
+        (int, 1, ("k", 1.5), "a value that is not int"),
+        (int, 1, (b"k", 1), "a key"),
+        (int, 1, ("\ud800", 1), "a key that is not str"),
+        (int, 1, "k1", "produced str where a (key, value) pair is needed"),
+        (float, 1.0, ("k", float("nan")), "JSON cannot represent nan"),
+        (float, 1.0, ("k", 2**53 + 1), "would change"),
+        (list[int], [1], ("k", (1,)), "would change"),
+        (list, [1], ("k", [{1: 2}]), "would change"),
+        (Any, [1], ("k", [b"a"]), "would change"),
+    ],
+)
+def test_message_with_a_pair_that_encoding_would_change_fails_alone(hint, good, bad, text):
+    server = server_for(str, hint, lambda n: [("k", good), *[bad] * (n == 1)], lambda a, b: a + b)
+    results, [error] = run(server, range(3), tuple[str, hint], instances=1)
+    assert results == [("k", good + good)]
+    assert error.sequence == 1 and text in str(error)
+
+
+@pytest.mark.parametrize("span", [1, 100])
+@pytest.mark.parametrize(
+    ("hint", "value", "combine", "text"),
+    [
+        (int, 1, lambda a, b: a // 0, "ZeroDivisionError"),
+        (int, 1, lambda a, b: a + b + 0.5, "not int"),
+        (float, 1e308, lambda a, b: a + b, "JSON cannot represent inf"),
+        (list[int], [1], lambda a, b: a.extend(b), "not list[int]"),
+        (list, [1], lambda a, b: [(a, b)], "would change"),
+        (str, "a" * 400, lambda a, b: a + b, "over the limit of 1000"),
+    ],
+)
+def test_error_of_the_function_fails_only_its_key(hint, value, combine, text, span, monkeypatch):
+    monkeypatch.setattr(map_folding, "MAX_SPAN", span)
+    server = server_for(str, hint, lambda n: {"twice": value, str(n): value}, combine)
+    server.max_payload_bytes = 1000
+    results, [error] = run(server, range(5), tuple[str, hint], instances=1)
+    assert results == [(str(n), value) for n in range(5)]
+    assert error.sequence is None and "key b'twice'" in str(error) and text in str(error)
+
+
+def test_values_that_user_code_keeps_are_never_changed():
+    """The generator reuses its list, and the function returns a constant, which it would then extend."""
+    buffer, constant = [], [0]
+
+    def pairs_of(number):
+        for key in "ab":
+            for item in (0, 0, number + 1):
+                buffer[:] = [item]
+                yield key, buffer
+
+    server = server_for(str, list[int], pairs_of, lambda a, b: constant if a == b == [0] else extend(a, b))
+    assert run(server, [0], tuple[str, list[int]], instances=1) == ([("a", [0, 1]), ("b", [0, 1])], [])
+    assert constant == [0]
+
+
+def test_dataclass_without_equality_is_accepted():
+    server = server_for(str, Span, lambda n: [("k", Span(n, n))], lambda a, b: Span(a.low, b.high))
+    [(_, span)], _ = run(server, range(9), tuple[str, Span])
+    assert vars(span) == {"low": 0, "high": 8}
+
+
+def test_pickle_carries_any_value():
+    ones = numpy.ones(2)
+    server = server_for(complex, numpy.ndarray, lambda n: [(1j * (n % 2), ones)], extend, "pickle")
+    results, _ = run(server, range(9), bytes)
+    assert [(key, list(value)) for key, value in map(pickle.loads, results)] == [(0j, [5, 5]), (1j, [4, 4])]
+
+
+class Words(MapReduceServer):
+    def map(self, text: bytes) -> ItemsView[bytes, int]:
+        return Counter(text.split()).items()
+
+    def add(self, one: int, other: int) -> int:
+        return one + other
+
+
+class ByCount(MapReduceServer):
+    def map(self, pair: tuple[bytes, int]) -> Iterator[tuple[int, str]]:
+        yield pair[1], pair[0].decode()
+
+    def join(self, one: str, other: str) -> str:
+        return f"{one} {other}"
+
+
+class Lines(RegisteredServer):
+    def split(self, text: bytes) -> Iterator[bytes]:
+        yield from text.splitlines()
+
+    def raw(self, pair: tuple[bytes, int]) -> str:
+        return repr(pair)
+
+
+def test_map_reduce_runs_after_and_before_other_stages():
+    with simulate(Lines, name="lines") as sim:
+        sim.serve(Words, name="words", instances=2)
+        sim.serve(ByCount, name="by_count")
+        route = ["lines.split", "words.add", "by_count.join"]
+        results = sim.client().map(["b a\nc", "", "a\nb d"], route, returns=tuple[int, str])
+        assert list(results) == [(2, "a b"), (1, "c d")]
+
+
+def test_function_with_bytes_in_a_tuple_hint_still_gets_any_other_payload_raw():
+    with simulate(Lines, name="lines") as sim:
+        assert sim.client().call("lines.raw", b"[1]", returns=str) == "b'[1]'"
+
+
+def test_typed_client_sends_what_map_takes_and_reads_pairs():
+    with simulate(Words, name="words") as sim:
+        assert list(sim.client().map([b"b a", b"a"], Words.add)) == [(b"a", 2), (b"b", 1)]
+
+
+def test_named_job_counts_each_message_once_after_a_crash():
+    with Simulation() as sim:
+        sim.serve(Words, name="words", instances=3, service_s=0.05)
+        sim.when("handling", sim.crash, nth=20)
+        job = sim.client().run("words", [b"a b a"] * 60, "words.add", returns=tuple[bytes, int])
+        assert [pair for outcome in job.outcomes() for pair in outcome.results] == [(b"a", 120), (b"b", 60)]
+        assert sim.count("crashed") == 1
+
+
+@pytest.fixture
+def spans(monkeypatch):
+    """The number of messages in each table that a client accepts."""
+    counts, absorb = [], Reduction.absorb
+    monkeypatch.setattr(
+        Reduction, "absorb", lambda self, span, table: counts.append(span.count) or absorb(self, span, table)
+    )
+    return counts
+
+
+def test_tables_cover_long_spans_and_all_workers_stay_busy(spans):
+    with Simulation() as sim:
+        sim.serve(Words, name="words", instances=3, service_s=0.005)
+        sim.let_servers_start()
+        began = sim.now
+        results = sim.client().map([b"a" + b" " * 5_000] * 1000, "words.add", returns=tuple[bytes, int])
+        assert list(results) == [(b"a", 1000)]
+        assert sim.now - began < 1.1 * 1000 * 0.005 / 2
+    assert len(spans) < 16 and max(spans) > 250
+
+
+class Sleeper(Words):
+    def map(self, text: bytes) -> ItemsView[bytes, int]:
+        time.sleep(1 if text == b"slow" else 0.001)
+        return super().map(text)
+
+
+def test_slow_messages_in_one_span_are_shared_among_the_workers():
+    with Simulation() as sim:
+        sim.serve(Sleeper, name="sleeper", instances=3)
+        sim.let_servers_start()
+        began, payloads = sim.now, [b"fast"] * 100 + [b"slow"] * 40 + [b"fast"] * 400
+        assert dict(sim.client().map(payloads, "sleeper.add", returns=tuple[bytes, int])) == Counter(payloads)
+        assert sim.now - began < 25
+
+
+def test_table_ends_before_it_outgrows_a_message(spans, monkeypatch):
+    monkeypatch.setattr(map_folding, "MAX_TABLE_BYTES", 2_000)
+    server = server_for(str, str, lambda n: [("k", "x" * 500)], max)
+    assert run(server, range(40), tuple[str, str], instances=1) == ([("k", "x" * 500)], [])
+    assert max(spans) == 3
+
+
+class NoMap(MapReduceServer):
+    add = Words.add
+
+
+class WithKey(Words):
+    def key(self, payload): ...
+
+
+class AsyncMap(Words):
+    async def map(self, text): ...
+
+
+class InChild(Words):
+    @palm.function(process=True)
+    def map(self, text): ...
+
+
+class OtherValues(Words):
+    def add(self, one: float, other: float) -> float: ...
+
+
+class NoPairs(Words):
+    def map(self, text: str) -> Iterator[str]: ...
+
+
+@pytest.mark.parametrize(
+    ("server", "text"),
+    [
+        (NoMap, "has no 'map' method"),
+        (WithKey, "its keys are those that 'map' returns"),
+        (AsyncMap, "map must be a plain function"),
+        (InChild, "options that a map-reduce does not support"),
+        (OtherValues, "must have the same type, but their hints are int, float"),
+        (NoPairs, "must return or yield pairs"),
+        (server_for(str, numpy.ndarray, list, max), "or codec='pickle'"),
+    ],
+)
+def test_unusable_class_is_refused_at_startup(server, text):
+    with pytest.raises(BadRequest, match=text), simulate(server, name="bad"):
+        pass
