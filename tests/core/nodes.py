@@ -22,11 +22,13 @@ from palm.core.event import (
 )
 from palm.core.ledger import Ledger
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
+from palm.core.node import NEVER_NS
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.testing.harness import NS, Harness
+from palm.testing.harness import NS, Harness, Step
 from palm.wire.fold import TABLE_CODEC
 from tests.core.invocations import finished
+from tests.support.rare_states import reach
 
 CLIENT = Peer("client-000000000")
 OTHER_CLIENT = Peer("client-111111111")
@@ -83,7 +85,29 @@ def upper(payload: bytes) -> bytes:
     return b"<" + payload + b">"
 
 
-class WelcomingHarness(Harness):
+class FastPathHarness(Harness):
+    """A harness that, if `uses_fast_path` is set, offers each event to the node's fast path first, as a driver does."""
+
+    uses_fast_path = False
+
+    def post(self, *events: Event) -> list[Effect]:
+        return [effect for event in events for effect in self._post_one(event)]
+
+    def _post_one(self, event: Event) -> list[Effect]:
+        if not (self.uses_fast_path and isinstance(self.node, ClientNode | ServerNode)):
+            return super().post(event)
+        timer = self.node.deadline or NEVER_NS
+        effects = self.node.fast_path.handle(event, self.now)
+        if effects is None:
+            return super().post(event)
+        reach(f"{type(event).__name__} on the fast path")
+        timer = min(timer, self.node.fast_path.finish_bookkeeping())
+        assert (self.node.deadline or NEVER_NS) >= timer, "the driver would wake up too late"
+        self.steps.append(Step(self.now, event, effects))
+        return effects
+
+
+class WelcomingHarness(FastPathHarness):
     """A harness in which the peers in `welcoming` answer a `Hello` at once."""
 
     welcoming: frozenset[Peer] = frozenset()

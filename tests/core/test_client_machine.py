@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from palm.core.effect import Deliver, Demand, Effect, Ended, Send, SendControl
 from palm.core.event import (
@@ -108,6 +109,12 @@ class ClientMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
+    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from([(), ("one", "two"), ("one", "one", "two")]))
+    def begin(self, uses_fast_path: bool, running: tuple[str, ...]) -> None:
+        self.client.uses_fast_path = uses_fast_path
+        for server in running:
+            self.start(server)
+
     @rule(server=SERVERS)
     def instance_up(self, server: str) -> None:
         if sum(1 for each in self.up.values() if each == server) < 3:
@@ -144,7 +151,7 @@ class ClientMachine(RuleBasedStateMachine):
         busy_us = 2_000_000 * (in_flight == 2)
         return ControlReceived(peer, Pong(latest_ping(self.client, peer), in_flight=in_flight, busy_us=busy_us))
 
-    @rule(number=st.integers(1, 3), count=st.integers(1, WINDOW))
+    @rule(number=st.integers(1, 3), count=st.just(1) | st.integers(1, WINDOW))
     def offer(self, number: int, count: int) -> None:
         count = min(count, self.allowed[number])
         if count and number not in self.source_ended:
@@ -160,6 +167,18 @@ class ClientMachine(RuleBasedStateMachine):
             if number == 2:
                 self.once.update(range(first, first + len(payloads)))
             self.post(Offered(number, payloads, withheld=withheld))
+
+    @rule(number=st.integers(1, 3), count=st.integers(1, 4))
+    def call_one_at_a_time(self, number: int, count: int) -> None:
+        """Offer single messages and answer each at once, which is the work of the fast path."""
+        for _ in range(count):
+            before = len(self.sends)
+            self.offer(number, 1)
+            for send in self.sends[before:]:
+                sequences = list(send.batch.sequences)
+                answers = Batch(send.batch.header.at_stage(2), 0, sequences, [b"r"] * len(sequences))
+                self.post(BatchReceived(send.peer, answers))
+            self.take_outcomes(number, 1)
 
     @precondition(lambda self: self.sends)
     @rule(data=st.data(), statuses=st.lists(st.sampled_from(ANSWERS), min_size=8, max_size=8), twice=st.booleans())
@@ -301,10 +320,10 @@ class ClientMachine(RuleBasedStateMachine):
 
 
 TestClientMachine = ClientMachine.TestCase
+TestClientMachine.pytestmark = [pytest.mark.reaches("Offered on the fast path", "BatchReceived on the fast path")]
 TestClientMachine.settings = settings(
-    max_examples=80 if ALL else 12,
+    max_examples=1000 if ALL else 60,
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=list(HealthCheck),
-    derandomize=True,
 )

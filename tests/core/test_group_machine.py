@@ -203,5 +203,4 @@ TestGroups.settings = settings(
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),
-    derandomize=True,
 )

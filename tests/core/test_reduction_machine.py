@@ -210,7 +210,6 @@ TestReductions.settings = settings(
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),
-    derandomize=True,
 )
 
 

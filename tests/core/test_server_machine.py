@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from palm.core.effect import Drained, Effect, Invoke, Send
 from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainRequested, Finished, InstanceDown, InstanceUp
 from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
 from palm.testing.harness import items
-from tests.core.nodes import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
+from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, Server, instance_of, peer_of, upper
 from tests.support.examples import ALL
+from tests.support.rare_states import reach
 
 BOUND = 12
-NUMBERS = (1, 2)
-OFFSETS = st.lists(st.integers(0, 5), min_size=1, max_size=6)
+NUMBERS = (1, 2, 3)
+AT_MOST_ONCE = 3
+OFFSETS = st.lists(st.integers(0, 5), min_size=1, max_size=1) | st.lists(st.integers(0, 5), min_size=1, max_size=6)
 
 
 class ServerMachine(RuleBasedStateMachine):
-    """Jobs 1 and 2 of one client on the route `one.f two.g`, seen by an instance of `one`."""
+    """One client's jobs, seen by an instance of `one`. Jobs 1 and 2 have the route `one.f two.g`, and job 3 is
+    at-most-once on `one.f`.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -32,6 +37,10 @@ class ServerMachine(RuleBasedStateMachine):
         self.running: dict[int, Invoke] = {}
         self.left: dict[int, set[int]] = {}
         self.sent: list[Send] = []
+        self.rejected: dict[int, int] = {}
+        """The last rejected attempt of each at-most-once message. The client may have sent it to another instance."""
+        self.is_flushing = False
+        """Whether the server is sending replies that it has buffered, perhaps before it began to drain."""
         self.draining = False
         self.linked = True
 
@@ -54,6 +63,8 @@ class ServerMachine(RuleBasedStateMachine):
             assert sequence not in ran, f"message {sequence} is run twice"
             assert sequence >= self.floor[job.number], f"message {sequence} is run below the watermark"
             ran[sequence] = None
+        for item in items(invoke.batch) if job.number == AT_MOST_ONCE else ():
+            assert item.attempt > self.rejected.get(item.sequence, 0), f"message {item.sequence} runs after a rejection"
         self.running[invoke.invoke_id] = invoke
         self.left[invoke.invoke_id] = set(invoke.batch.sequences)
 
@@ -66,9 +77,16 @@ class ServerMachine(RuleBasedStateMachine):
                 assert item.payload == upper(b"%d" % item.sequence)
                 assert item.sequence in self.invoked[header.job], "a message was answered but never ran"
             else:
-                assert item.status == (Status.AWAY if self.draining else Status.BUSY) and send.peer == CLIENT
+                is_expected = item.status == (Status.AWAY if self.draining else Status.BUSY)
+                assert (is_expected or (self.is_flushing and item.status == Status.BUSY)) and send.peer == CLIENT
+                if header.job.number == AT_MOST_ONCE:
+                    self.rejected[item.sequence] = max(item.attempt, self.rejected.get(item.sequence, 0))
 
     # -- rules --------------------------------------------------------------------------------------------------------
+
+    @initialize(uses_fast_path=st.booleans())
+    def begin(self, uses_fast_path: bool) -> None:
+        self.server.uses_fast_path = uses_fast_path
 
     @rule(number=st.sampled_from(NUMBERS), offsets=OFFSETS, advance=st.booleans())
     def receive(self, number: int, offsets: list[int], advance: bool) -> None:
@@ -85,8 +103,11 @@ class ServerMachine(RuleBasedStateMachine):
     def of(self, invoke_id: int) -> int:
         return self.running[invoke_id].batch.header.job.number
 
-    def send_in(self, number: int, sequences: list[int], floor: int) -> None:
-        batch = Batch(Header(self.job(number), BOTH, 0), floor, list(sequences), [b"%d" % s for s in sequences])
+    def send_in(self, number: int, sequences: list[int], floor: int, attempt: int = 1) -> None:
+        is_once = number == AT_MOST_ONCE
+        header = Header(self.job(number), FIRST if is_once else BOTH, 0, is_once)
+        attempts = None if attempt == 1 else [attempt] * len(sequences)
+        batch = Batch(header, floor, list(sequences), [b"%d" % s for s in sequences], None, attempts)
         self.check_effects(self.server.post(BatchReceived(CLIENT, batch)))
 
     @rule(number=st.sampled_from(NUMBERS), sequences=OFFSETS)
@@ -94,6 +115,23 @@ class ServerMachine(RuleBasedStateMachine):
         """Deliver a duplicate with an old watermark."""
         if self.linked:
             self.send_in(number, sequences, 0)
+
+    @precondition(lambda self: self.linked)
+    @rule(number=st.sampled_from(NUMBERS), finishes=st.booleans())
+    def receive_too_many(self, number: int, finishes: bool) -> None:
+        first = max([self.floor[number], *self.invoked.get(self.job(number), ())])
+        self.send_in(number, list(range(first, first + BOUND + 3)), self.floor[number])
+        for invoke_id in list(self.running) if finishes else ():
+            self.finish_items(invoke_id, sorted(self.left[invoke_id]))
+
+    @precondition(lambda self: self.linked and self.rejected)
+    @rule(data=st.data(), is_new_attempt=st.booleans())
+    def receive_a_rejected_message_again(self, data: st.DataObject, is_new_attempt: bool) -> None:
+        """Deliver a duplicate of the rejected attempt, or the client's next attempt."""
+        sequence = data.draw(st.sampled_from(sorted(self.rejected)))
+        if not is_new_attempt and self.server.uses_fast_path and not self.running:
+            reach("duplicate of a rejected attempt at an idle instance")
+        self.send_in(AT_MOST_ONCE, [sequence], 0, self.rejected[sequence] + is_new_attempt)
 
     @precondition(lambda self: self.running)
     @rule(data=st.data())
@@ -133,15 +171,16 @@ class ServerMachine(RuleBasedStateMachine):
     def greet(self) -> None:
         seen = len(self.server.steps)
         self.server.greet(CLIENT)
-        self.linked = True
+        self.linked = self.is_flushing = True
         self.check_effects([effect for step in self.server.steps[seen:] for effect in step.effects])
+        self.is_flushing = False
 
     @rule(seconds=st.floats(0.1, 3))
     def wait(self, seconds: float) -> None:
         self.check_effects(self.server.advance(seconds))
         if self.linked:
             open_jobs = tuple(number for number in NUMBERS if number not in self.ended)
-            self.check_effects(self.server.post(ControlReceived(CLIENT, Ping(1, open_jobs, 3))))
+            self.check_effects(self.server.post(ControlReceived(CLIENT, Ping(1, open_jobs, 4))))
 
     @rule(number=st.sampled_from(NUMBERS), sure=st.integers(0, 4))
     def over(self, number: int, sure: int) -> None:
@@ -199,17 +238,23 @@ class ServerMachine(RuleBasedStateMachine):
             job, mark = self.job(number), len(self.sent)
             due = [s for s in self.invoked.get(job, {}) if s >= self.floor[number] and number not in self.ended]
             if due:
-                self.send_in(number, due, 0)
+                self.send_in(number, due, 0, max(self.rejected.values(), default=0) + 1)
             assert {s for send in self.sent[mark:] for s in send.batch.sequences} == set(due)
             self.end(number)
         assert self.server.node.in_flight == 0 and self.server.node.describe_leftovers() == []
 
 
 TestServerMachine = ServerMachine.TestCase
+TestServerMachine.pytestmark = [
+    pytest.mark.reaches(
+        "BatchReceived on the fast path",
+        "Finished on the fast path",
+        "duplicate of a rejected attempt at an idle instance",
+    )
+]
 TestServerMachine.settings = settings(
-    max_examples=200 if ALL else 25,
+    max_examples=2000 if ALL else 150,
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=list(HealthCheck),
-    derandomize=True,
 )

@@ -301,7 +301,6 @@ class Stores(RuleBasedStateMachine):
 SETTINGS = settings(
     stateful_step_count=60,
     deadline=None,
-    derandomize=True,
     database=None,
     suppress_health_check=list(HealthCheck),
     phases=[Phase.generate, Phase.shrink],  # `explain` traces every line

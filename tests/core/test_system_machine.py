@@ -4,6 +4,7 @@ exchange encoded frames, and each learns of registry changes at its own pace.
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -43,11 +44,11 @@ from palm.core.message import Frame, Instance, Payload, Peer, Status
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.testing.harness import NS, Harness
+from palm.testing.harness import NS
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.fold import TABLE_CODEC
-from tests.core.nodes import BEGIN, CLIENT, instance_of
+from tests.core.nodes import BEGIN, CLIENT, FastPathHarness, instance_of
 from tests.support.examples import ALL
 
 MESSAGES = 24
@@ -60,7 +61,7 @@ class Process:
     """One process: its node, codec, running invocations and undelivered registry events."""
 
     def __init__(self, node: ServerNode | ButterflyNode | ClientNode, now: int) -> None:
-        self.harness = Harness(node, now=now)
+        self.harness = FastPathHarness(node, now=now)
         self.codec = Codec()
         self.running: list[Invoke] = []
         self.abandoned: dict[int, None] = {}
@@ -84,6 +85,7 @@ class System(RuleBasedStateMachine):
         self.demanded = 0
         self.offered = 0
         self.ended = False
+        self.uses_fast_paths = False
         self.processes[CLIENT] = Process(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), self.now)
 
     @initialize()
@@ -92,6 +94,10 @@ class System(RuleBasedStateMachine):
             self.start(server)
         opened = Opened(1, JobSpec(route=ROUTE, window=WINDOW, window_bytes=1 << 20, deadline=None, at_most_once=False))
         self.post(CLIENT, opened)
+
+    @initialize(uses_fast_paths=st.booleans())
+    def choose_paths(self, uses_fast_paths: bool) -> None:
+        self.uses_fast_paths = uses_fast_paths
 
     # -- the world ----------------------------------------------------------------------------------------------------
 
@@ -113,7 +119,9 @@ class System(RuleBasedStateMachine):
                 process.registry_events.append(event)
 
     def post(self, at: Peer, event: Event) -> None:
-        self.perform(at, self.processes[at].harness.post(event))
+        harness = self.processes[at].harness
+        harness.uses_fast_path = self.uses_fast_paths
+        self.perform(at, harness.post(event))
 
     def perform(self, at: Peer, effects: list[Effect]) -> None:
         process = self.processes[at]
@@ -185,7 +193,7 @@ class System(RuleBasedStateMachine):
     # -- rules --------------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.demanded)
-    @rule(count=st.integers(1, WINDOW))
+    @rule(count=st.just(1) | st.integers(1, WINDOW))
     def offer(self, count: int) -> None:
         count = min(count, self.demanded, MESSAGES - self.offered)
         if count:
@@ -311,11 +319,8 @@ class System(RuleBasedStateMachine):
             assert node.describe_leftovers() == [] and node.in_flight == 0, f"{peer} {node.describe_leftovers()}"
 
 
-TestSystem = System.TestCase
-TestSystem.settings = settings(
-    max_examples=60 if ALL else 10,
-    stateful_step_count=60,
-    deadline=None,
-    suppress_health_check=list(HealthCheck),
-    derandomize=True,
-)
+@pytest.mark.reaches("BatchReceived on the fast path", "Finished on the fast path")
+class TestSystem(System.TestCase):
+    settings = settings(
+        max_examples=600 if ALL else 30, stateful_step_count=60, suppress_health_check=list(HealthCheck)
+    )
