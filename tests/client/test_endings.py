@@ -143,8 +143,10 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
 
         async def read() -> None:
             async for _ in client.map(numbers(), "letters.echo"):
+                is_reading.set()
                 await asyncio.sleep(0)
 
+        is_reading = asyncio.Event()
         async for _ in client.map(numbers(), "letters.echo"):
             break
         results = client.map(numbers(), "letters.echo")
@@ -152,7 +154,7 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
         await results.aclose()
         assert [result async for result in results] == []
         reading = asyncio.create_task(read())
-        await asyncio.sleep(0.1)
+        await asyncio.wait_for(is_reading.wait(), 60)
         reading.cancel()
         await asyncio.wait([reading])
         del reading

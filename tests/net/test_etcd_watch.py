@@ -355,13 +355,17 @@ async def test_cancelled_reads_lose_no_events(one: Cluster) -> None:
 async def test_closing_a_watch_ends_a_pending_read(one: Cluster) -> None:
     """The iteration stops without an exception."""
     async with opened(one.settings()) as registry:
-        watch = registry.watch(PREFIX + "never/", Revision(0))
+        watch = registry.watch(PREFIX + "once/", (await registry.get(PREFIX)).revision)
+        is_reading = asyncio.Event()
 
         async def read() -> list[tuple[WatchEvent, ...]]:
+            await anext(watch)
+            is_reading.set()
             return [item async for item in watch]
 
         reading = asyncio.create_task(read())
-        await asyncio.sleep(0.1)
+        await registry.put(PREFIX + "once/key", b"")
+        await asyncio.wait_for(is_reading.wait(), 60)
         await watch.aclose()
         async with asyncio.timeout(60):
             assert await reading == []

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import count
 
 import pytest
 import zmq
@@ -14,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from palm import Client
-from palm.core.message import Batch, Header, Hello, JobId, Peer
+from palm.core.message import Batch, Header, Hello, JobId, Peer, Ping, Pong
 from palm.core.route import parse_route
 from palm.dev_registry.registry import EmbeddedRegistry
 from palm.net.etcd.registry import EtcdRegistry
@@ -106,6 +107,8 @@ def _bad_frames(running: RunningServer) -> int:
     return running.serving.node.counters.bad_frames
 
 
+PING_NUMBERS = count(1_000)
+
 bodies = st.one_of(
     st.binary(max_size=200),
     st.tuples(st.sampled_from(list(Body)), st.binary(max_size=200)).map(lambda body: pack(*body)),
@@ -125,6 +128,15 @@ def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
         spoiled[flip % len(true)] ^= 1 << (flip % 8)
         body = bytes(spoiled)
     attacker.send(body)
+
+    # The server reads a connection in order, so the answer to this ping shows that it has survived the frame.
+    number = next(PING_NUMBERS)
+    attacker.send(_valid_frames(running)[1])
+    attacker.send(encode_control(Ping(number)))
+    codec, answer = Codec(), None
+    while not (isinstance(answer, Pong) and answer.number == number):
+        assert attacker.poll(60_000), f"the server stopped answering after {body!r}"
+        answer = codec.decode(tuple(attacker.recv_multipart()))
 
 
 def test_server_counts_bad_frames_and_keeps_serving(

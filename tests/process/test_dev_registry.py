@@ -114,16 +114,21 @@ async def test_process_retries_if_the_port_is_briefly_taken(
 
 
 @in_loop
-async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(output: list[str]) -> None:
+async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(
+    output: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The loop must still be able to end the wait for the registry, and handle signals."""
-    place = split(dev_registry.DEFAULT_ENDPOINT)
+    place, probes = split(dev_registry.DEFAULT_ENDPOINT), list[str]()
+    monkeypatch.setattr(
+        dev_registry, "is_listening", lambda endpoint: probes.append(endpoint) or is_listening(endpoint)
+    )
     with socket.create_server(place, backlog=0), ExitStack() as waiting:
         with suppress(TimeoutError):
             while True:
                 waiting.enter_context(socket.create_connection(place, 0.2))
         part = DevRegistry(())
         part.start_standby()
-        await asyncio.sleep(3 * dev_registry.POLL_INTERVAL_S)
+        await wait_for(probes, len(probes) + 2)  # the loop has run between two probes of the standby
         part.stop_standby()
         part.close()
     assert output == []
@@ -134,8 +139,8 @@ async def test_stopping_process_does_not_take_over(output: list[str], start_regi
     first, second = await start_registries(2)
     second.stop_standby()
     end(first)
-    await asyncio.sleep(0.3)
-    assert len(output) == 1
+    await asyncio.wait([second._standby_task], timeout=60)  # only this task could take over
+    assert second._standby_task.cancelled() and len(output) == 1
     assert not is_listening(dev_registry.DEFAULT_ENDPOINT)
     second.close()
 

@@ -34,15 +34,21 @@ os.write(fd, b'{"type": "Replace", "reason": "it leaks", "is_recycling": true}\\
 while b'"error":""' not in os.read(fd, 4096):
     open("refused", "w").close()
 open("draining", "w").close()
+began = time.monotonic()
 while os.path.exists(f"busy-{slot}"):
     os.write(fd, b'{"type": "Busy"}\\n')
+    if time.monotonic() - began > 1.5:
+        open("busy-for-long", "w").close()
     time.sleep(0.01)
 """
 
 
 class Pool:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, names: str) -> None:
         self.folder = folder
+        launch = Launch((sys.executable, "-IS", "-c", WORKER), str(folder), {})
+        self.slots = {name: _Slot(name, launch.with_arguments(name)) for name in names}
+        self.supervisor = _Supervisor([*self.slots.values()], SupervisorSettings(drain_s=0), DevRegistry(("unused",)))
         (folder / "started").touch()
 
     def touch(self, *names: str) -> None:
@@ -61,18 +67,17 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 @asynccontextmanager
-async def supervised(folder: Path, names: str, exit_codes: tuple[int, ...] = (0,)) -> AsyncIterator[Pool]:
+async def supervised(folder: Path, names: str) -> AsyncIterator[Pool]:
     """Run a slot for each letter of `names`. At the end, SIGTERM must stop every worker, even a replaced one."""
-    pool, launch = Pool(folder), Launch((sys.executable, "-IS", "-c", WORKER), str(folder), {})
-    slots = [_Slot(name, launch.with_arguments(name)) for name in names]
-    running = asyncio.create_task(_Supervisor(slots, SupervisorSettings(drain_s=0), DevRegistry(("unused",))).run())
+    pool = Pool(folder, names)
+    running = asyncio.create_task(pool.supervisor.run())
     try:
-        await until(lambda: all(slot.has_been_ready for slot in slots))
+        await until(lambda: all(slot.has_been_ready for slot in pool.slots.values()))
         yield pool
     finally:
         signal.raise_signal(signal.SIGTERM)
         code = await asyncio.wait_for(running, 60)
-    assert code in exit_codes and not any(is_alive(pid) for _, pid in pool.started())
+    assert code == 0 and not any(is_alive(pid) for _, pid in pool.started())
 
 
 @in_loop
@@ -108,8 +113,9 @@ async def test_next_replacement_waits_for_a_prompt_exit(tmp_path: Path, monkeypa
         pool.touch("busy-a", "recycle-a")
         await until(lambda: len(pool.started("a")) == 2)
         pool.touch("recycle-b")
-        await asyncio.sleep(0.3)
-        assert len(pool.started()) == 3
+        asking = pool.slots["b"].worker
+        await until(lambda: asking.request is not None or len(pool.started("b")) > 1)
+        assert not pool.supervisor._needs_attention(asking) and len(pool.started()) == 3
         (tmp_path / "busy-a").unlink()
         await until(lambda: len(pool.started("b")) >= 2)
 
@@ -135,15 +141,15 @@ async def test_replaced_worker_is_killed_once_it_stops_reporting(
 ) -> None:
     monkeypatch.setattr(supervisor, "EXIT_WAIT_S", 600)
     monkeypatch.setattr(worker, "EXIT_TIMEOUT_S", 1.0)
-    # The exit code is 1 if the supervisor learns of the killed worker only after it has been told to stop.
-    async with supervised(tmp_path, "a", exit_codes=(0, 1)) as pool:
+    async with supervised(tmp_path, "a") as pool:
         [(_, old)] = pool.started()
         pool.touch("busy-a", "recycle-a")
-        await until((tmp_path / "draining").exists)
-        await asyncio.sleep(1.5)
+        await until(lambda: (tmp_path / "busy-for-long").exists() or not is_alive(old))
         assert is_alive(old)
+        [stopped] = [one for one in pool.slots["a"].draining if one.pid == old]
         os.kill(old, signal.SIGSTOP)
-        await until(lambda: not is_alive(old))
+        await until(lambda: stopped not in pool.slots["a"].draining)
+        assert stopped.exit_code == -signal.SIGKILL
 
 
 def test_backoffs_are_as_documented() -> None:
