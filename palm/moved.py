@@ -6,14 +6,11 @@ A pickle names the module that defined each class, so even a program that uses o
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from importlib import import_module
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
-from typing import TYPE_CHECKING, cast
-
-if TYPE_CHECKING:
-    from importlib.abc import Loader  # slow to import
 
 RENAMED = {
     "palm.client_core": "palm.messaging",
@@ -60,25 +57,20 @@ MOVED = {
 """The modules that now define the classes of each former module."""
 
 
-class MovedModules:
-    """An import hook that provides the former modules, and empty packages above them."""
+def find_former(name: str) -> ModuleSpec | None:
+    """Return the spec of a former module, or of an empty package above one. Returns None for any other name."""
+    if current := _find_renamed(name):
+        is_package = current.submodule_search_locations is not None
+    elif any(former.startswith(f"{name}.") for former in (*RENAMED, *MOVED)):
+        is_package = True
+    elif name in MOVED:
+        is_package = False
+    else:
+        return None
+    return ModuleSpec(name, _FormerModuleLoader(), is_package=is_package)
 
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if current := _find_renamed(fullname):
-            is_package = current.submodule_search_locations is not None
-        elif any(former.startswith(f"{fullname}.") for former in (*RENAMED, *MOVED)):
-            is_package = True
-        elif fullname in MOVED:
-            is_package = False
-        else:
-            return None
-        return ModuleSpec(fullname, cast("Loader", self), is_package=is_package)
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create an ordinary module."""
-
+class _FormerModuleLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         renamed = _find_renamed(module.__name__)
         # A package stays empty. With the real package's path, Python would load a second copy of each submodule.
@@ -91,7 +83,5 @@ class MovedModules:
 def _find_renamed(name: str) -> ModuleSpec | None:
     for former, current in RENAMED.items():
         if name == former or name.startswith(f"{former}."):
-            from importlib.util import find_spec  # slow to import
-
             return find_spec(current + name.removeprefix(former))
     return None
