@@ -117,21 +117,20 @@ class ServerMachine(RuleBasedStateMachine):
             self.send_in(number, sequences, 0)
 
     @precondition(lambda self: self.linked)
-    @rule(number=st.sampled_from(NUMBERS), finishes=st.booleans())
-    def receive_too_many(self, number: int, finishes: bool) -> None:
-        first = max([self.floor[number], *self.invoked.get(self.job(number), ())])
-        self.send_in(number, list(range(first, first + BOUND + 3)), self.floor[number])
+    @rule(number=st.sampled_from(NUMBERS), finishes=st.booleans(), attempts=st.lists(st.integers(0, 1), max_size=2))
+    def receive_too_many(self, number: int, finishes: bool, attempts: list[int]) -> None:
+        """Overflow the instance. Then deliver duplicates of the last rejected attempt, or the client's next attempt."""
+        ran = self.invoked.setdefault(self.job(number), {})
+        first = max([self.floor[number], *ran])
+        last = first + BOUND + 2
+        self.send_in(number, list(range(first, last + 1)), self.floor[number])
         for invoke_id in list(self.running) if finishes else ():
             self.finish_items(invoke_id, sorted(self.left[invoke_id]))
-
-    @precondition(lambda self: self.linked and self.rejected)
-    @rule(data=st.data(), is_new_attempt=st.booleans())
-    def receive_a_rejected_message_again(self, data: st.DataObject, is_new_attempt: bool) -> None:
-        """Deliver a duplicate of the rejected attempt, or the client's next attempt."""
-        sequence = data.draw(st.sampled_from(sorted(self.rejected)))
-        if not is_new_attempt and self.server.uses_fast_path and not self.running:
-            reach("duplicate of a rejected attempt at an idle instance")
-        self.send_in(AT_MOST_ONCE, [sequence], 0, self.rejected[sequence] + is_new_attempt)
+        for increase in attempts if number == AT_MOST_ONCE and last in self.rejected else ():
+            can_start = not (self.running or self.draining or last in ran or number in self.ended)
+            if can_start and not increase and self.server.uses_fast_path:
+                reach("duplicate of a rejected attempt at an idle instance")
+            self.send_in(number, [last], 0, self.rejected[last] + increase)
 
     @precondition(lambda self: self.running)
     @rule(data=st.data())

@@ -47,6 +47,15 @@ UNSENT_IS_DEFINITE = Difference(
     "the error of a call that was never sent is definite",
     "Both releases said that such a call may have run, and the gateway answered 500 or 504 instead of 503.",
 )
+MANY_FUNCTIONS = Difference(
+    "a server may have over 4 KiB of function names",
+    "0.4.0 refused to start such a server. One that older clients may misread now warns instead.",
+    (
+        "tests/sim/test_many_functions.py::test_server_near_the_limit_warns_and_serves",
+        "tests/sim/test_many_functions.py::test_server_over_the_limit_does_not_start",
+        "tests/sim/test_many_functions.py::test_server_with_a_hundred_functions_is_found_with_its_types",
+    ),
+)
 
 ACCEPTED = (
     FINISHES_WORK,
@@ -56,4 +65,5 @@ ACCEPTED = (
     IDLE_GENERATOR_ENDS,
     REDUCER_FAILS_KEY,
     UNSENT_IS_DEFINITE,
+    MANY_FUNCTIONS,
 )
