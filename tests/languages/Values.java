@@ -115,6 +115,37 @@ public class Values extends Records implements Identified<UUID> {
 
     record Price(BigDecimal netAmount, byte[] receipt) {}
 
+    record Numbers(
+        Optional<BigDecimal> decimal,
+        @JsonFormat(shape = JsonFormat.Shape.STRING) Optional<java.math.BigInteger> quoted,
+        Optional<Map<BigDecimal, Integer>> decimals,
+        Optional<Map<java.math.BigInteger, Integer>> integers) {}
+
+    @PalmFunction
+    public boolean numbers(Numbers value) {
+        return true;
+    }
+
+    @PalmFunction
+    public JsonNode tree(JsonNode value) {
+        return value;
+    }
+
+    @PalmFunction
+    public Object untypedTree(JsonNode value) {
+        return value;
+    }
+
+    @PalmFunction
+    public Iterable<JsonNode> branches(JsonNode value) {
+        return value;
+    }
+
+    @PalmFunction
+    public java.nio.file.Path path(String text) {
+        return java.nio.file.Path.of(text);
+    }
+
     @PalmFunction
     public Bean bean(Bean value) {
         return value;

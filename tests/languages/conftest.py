@@ -37,18 +37,26 @@ def classes(run_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = run_folder / "classes"
     with open(f"{folder}.lock", "w") as lock:
         flock(lock, LOCK_EX)
-        jackson = _fetch_dependencies()
+        jackson = fetch_dependencies(JAVA / "pom.xml")
         if not folder.exists():
             _compile(tmp_path_factory.mktemp("compiled"), jackson).rename(folder)
     return f"{folder}:{jackson}"
 
 
-def _fetch_dependencies() -> str:
-    fetched = subprocess.run(["bash", JAVA / "fetch_dependencies.sh"], capture_output=True, text=True)
+def fetch_dependencies(pom: Path) -> str:
+    """Return the class path of a Maven project's dependencies."""
+    fetched = subprocess.run(["bash", JAVA / "fetch_dependencies.sh", pom], capture_output=True, text=True)
     if fetched.returncode:
         print(fetched.stderr)
         (pytest.fail if os.environ.get("CI") else pytest.skip)("Maven cannot download Jackson")
     return ":".join(sorted(map(str, Path(fetched.stdout.strip()).glob("*.jar"))))
+
+
+def compile_programs(path: str, folder: Path, *sources: Path) -> str:
+    """Compile programs that are not among `classes`, and return their class path."""
+    options = [*(f"-J{option}" for option in JVM_OPTIONS), "-proc:none", "-parameters"]
+    subprocess.run(["javac", *options, "-cp", path, "-d", folder, *sources], check=True)
+    return f"{folder}:{path}"
 
 
 def _compile(folder: Path, path: str) -> Path:

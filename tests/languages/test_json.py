@@ -141,6 +141,22 @@ def test_pydantics_bytes_are_recognized_before_the_type_id(client: Client) -> No
     assert client.call("values.annotated", sent, returns=model) == sent
 
 
+@pytest.mark.parametrize(
+    "template", ['{"decimal":N}', '{"decimal":"N"}', '{"quoted":"N"}', '{"decimals":{"N":1}}', '{"integers":{"N":1}}']
+)
+def test_number_has_one_length_limit_whether_it_is_quoted_or_not(client: Client, template: str) -> None:
+    """Converting a longer one would take quadratic time."""
+    assert echo(client, "numbers", template.replace("N", "7" * 4300))
+    assert_rejected(client, "values.numbers", template.replace("N", "7" * 4301), "(4301) exceeds the maximum")
+
+
+def test_tree_or_path_is_one_result_although_it_is_iterable(client: Client) -> None:
+    for tree in ({"a": 1, "b": [2, None]}, [1, 2], {}, 7):
+        assert echo(client, "tree", tree) == echo(client, "untypedTree", tree) == tree
+    assert echo(client, "path", "/no/such") == "file:///no/such"
+    assert list(client.stream("values.branches", [1, 2])) == [b"1", b"2"]
+
+
 def test_inherited_generic_types_are_those_that_the_server_chose(client: Client) -> None:
     one = UUID(int=7)
     arguments = {"one": one, "list": [one], "array": [one], "map": {one: [one]}}

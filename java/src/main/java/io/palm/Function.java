@@ -115,7 +115,7 @@ final class Function {
             writeOutcome(outcomes, NONE, NOTHING);
         } else if (result instanceof Output) {
             writeSeveral(outcomes, List.of(result)::forEach);
-        } else if (result instanceof Iterable<?> many && !signature.returnsOneValue) {
+        } else if (result instanceof Iterable<?> many && signature.isSeveralResults(many)) {
             writeSeveral(outcomes, many::forEach);
         } else if (result instanceof Iterator<?> many) {
             writeSeveral(outcomes, many::forEachRemaining);

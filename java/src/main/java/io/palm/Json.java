@@ -7,6 +7,7 @@ import com.fasterxml.jackson.core.StreamReadConstraints;
 import com.fasterxml.jackson.core.StreamWriteConstraints;
 import com.fasterxml.jackson.core.json.JsonWriteFeature;
 import com.fasterxml.jackson.core.util.JsonRecyclerPools;
+import com.fasterxml.jackson.databind.BeanProperty;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JavaType;
 import com.fasterxml.jackson.databind.JsonMappingException;
@@ -14,10 +15,14 @@ import com.fasterxml.jackson.databind.JsonSerializer;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
 import com.fasterxml.jackson.databind.SerializerProvider;
+import com.fasterxml.jackson.databind.annotation.JsonSerialize;
 import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.fasterxml.jackson.databind.ser.BeanPropertyWriter;
+import com.fasterxml.jackson.databind.ser.ContainerSerializer;
+import com.fasterxml.jackson.databind.ser.DefaultSerializerProvider;
 import com.fasterxml.jackson.databind.ser.impl.UnknownSerializer;
 import com.fasterxml.jackson.databind.ser.std.BeanSerializerBase;
+import com.fasterxml.jackson.databind.ser.std.ReferenceTypeSerializer;
 import com.fasterxml.jackson.datatype.jdk8.Jdk8Module;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import com.fasterxml.jackson.module.paramnames.ParameterNamesModule;
@@ -51,7 +56,8 @@ public final class Json {
      */
     public static ObjectMapper newMapper() {
         return JsonMapper.builder(newFactory())
-            .addModules(new Jdk8Module(), new JavaTimeModule(), new ParameterNamesModule(), new JsonModule(), TypeIdSerializer.newModule())
+            .addModules(new Jdk8Module(), new JavaTimeModule(), new ParameterNamesModule(), new JsonModule())
+            .addModules(TypeIdSerializer.newModule(), Jackson3.newModule())
             .accessorNaming(new JsonModule.RecordAccessors())
             .enable(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS)
             .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES, DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
@@ -66,9 +72,9 @@ public final class Json {
      */
     @SuppressWarnings("serial") // never serialized
     public static void useMapper(ObjectMapper replacement) {
-        // The application may share its mapper, so only a copy gets the module. copy() fails for a subclass that does not override it.
+        // The application may share its mapper, so only a copy gets the modules. copy() fails for a subclass that does not override it.
         ObjectMapper copy = new ObjectMapper(Objects.requireNonNull(replacement, "mapper")) {};
-        mapper = copy.registerModule(TypeIdSerializer.newModule());
+        mapper = copy.registerModules(TypeIdSerializer.newModule(), Jackson3.newModule());
     }
 
     static ObjectMapper mapper() {
@@ -81,35 +87,52 @@ public final class Json {
         StringWriter text = new StringWriter();
         try (JsonGenerator generator = new JsonSyntax.Generator(current.createGenerator(text))) {
             current.writeValue(generator, value);
-        } catch (IOException error) {
+        } catch (IOException | Jackson3.Refused error) {
+            forgetSerializers(current);
             throw JsonReader.explain(error);
         }
         return text.toString();
     }
 
-    /** Throws IllegalArgumentException if a declared type or a part of it has no JSON form. */
-    static void checkWritable(Type type) {
+    /**
+     * Throws IllegalArgumentException if a declared type or a part of it has no JSON form. Returns the reason if it needs
+     * Jackson 3, and otherwise null.
+     */
+    static String checkWritable(Type type) {
         try {
-            checkWritable(mapper.constructType(type), mapper.getSerializerProviderInstance(), new HashSet<>());
+            checkWritable(mapper.constructType(type), null, mapper.getSerializerProviderInstance(), new HashSet<>());
+            return null;
+        } catch (Jackson3.Refused refused) {
+            forgetSerializers(mapper);
+            return refused.getMessage();
         } catch (JsonMappingException error) {
+            forgetSerializers(mapper);
             throw JsonReader.explain(error);
         }
     }
 
-    private static void checkWritable(JavaType type, SerializerProvider provider, Set<JavaType> seen) throws JsonMappingException {
+    private static void checkWritable(JavaType type, BeanProperty owner, SerializerProvider provider, Set<JavaType> seen) throws JsonMappingException {
         if (type == null || !seen.add(type)) {
             return;
         }
-        JsonSerializer<?> serializer = provider.findValueSerializer(type, null);
+        JsonSerializer<?> serializer = provider.findValueSerializer(type, owner);
         if (serializer instanceof UnknownSerializer || serializer instanceof BeanSerializerBase) {
             JsonModule.checkIsBean(type);
         }
-        checkWritable(type.getContentType(), provider, seen);
+        if (serializer instanceof ContainerSerializer || serializer instanceof ReferenceTypeSerializer) {
+            checkWritable(type.getContentType(), owner, provider, seen);
+        }
         for (var properties = serializer.properties(); properties.hasNext(); ) {
-            if (properties.next() instanceof BeanPropertyWriter property && !property.hasSerializer()) {
-                checkWritable(property.getType(), provider, seen);
+            // With @JsonSerialize, the declared type may not be what is written.
+            if (properties.next() instanceof BeanPropertyWriter property && property.getAnnotation(JsonSerialize.class) == null && !property.hasSerializer()) {
+                checkWritable(property.getType(), property, provider, seen);
             }
         }
+    }
+
+    /** Jackson caches a serializer before it sets up the fields. After a failure, it would use it without their converters. */
+    private static void forgetSerializers(ObjectMapper failed) {
+        ((DefaultSerializerProvider) failed.getSerializerProvider()).flushCachedSerializers();
     }
 
     private static JsonFactory newFactory() {

@@ -1,9 +1,13 @@
 package io.palm;
 
 import com.fasterxml.jackson.annotation.JacksonAnnotation;
+import com.fasterxml.jackson.annotation.JsonAutoDetect;
+import com.fasterxml.jackson.annotation.JsonAutoDetect.Visibility;
 import com.fasterxml.jackson.annotation.JsonFormat;
+import com.fasterxml.jackson.annotation.JsonFormat.Feature;
 import com.fasterxml.jackson.core.JsonGenerator;
 import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.databind.BeanDescription;
 import com.fasterxml.jackson.databind.BeanProperty;
 import com.fasterxml.jackson.databind.DeserializationContext;
@@ -34,7 +38,11 @@ import com.fasterxml.jackson.databind.util.ClassUtil;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
 import java.lang.invoke.MethodType;
+import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
+import java.time.ZonedDateTime;
 import java.util.Arrays;
+import java.util.Date;
 import java.util.LinkedHashSet;
 import java.util.Set;
 import java.util.concurrent.CompletionStage;
@@ -63,7 +71,7 @@ final class JsonModule extends SimpleModule {
 
             @Override
             public JsonSerializer<?> modifyKeySerializer(SerializationConfig config, JavaType type, BeanDescription bean, JsonSerializer<?> serializer) {
-                if (serializer instanceof StdKeySerializers.Default && (!isFromJdk(type) || type.isContainerType() || type.isReferenceType())) {
+                if (serializer instanceof StdKeySerializers.Default && !hasTextForm(type)) {
                     throw unsupported("a key of " + type.getRawClass().getTypeName()); // Jackson would write its toString()
                 }
                 return serializer;
@@ -74,8 +82,27 @@ final class JsonModule extends SimpleModule {
     /** Throws IllegalArgumentException for a class such as Thread, which has getters but does not hold data. */
     static void checkIsBean(JavaType type) {
         boolean isDeferred = ClassUtil.findRawSuperTypes(type.getRawClass(), null, true).stream().map(Class::getName).anyMatch(DEFERRED::contains);
-        if (isDeferred || isFromJdk(type) && !type.isJavaLangObject()) {
+        if (isDeferred || isFromJdk(type) && !type.isJavaLangObject() && !isPartOfException(type)) {
             throw unsupported(type.getRawClass().getTypeName());
+        }
+    }
+
+    /** Exceptions are the only beans of the JDK that Jackson has a form for. */
+    static boolean isPartOfException(JavaType type) {
+        return type.isThrowable() || type.hasRawClass(StackTraceElement.class);
+    }
+
+    /** Returns whether a programmer has written the type's {@code toString}. The one that Java generates for a record is final. */
+    private static boolean hasTextForm(JavaType type) {
+        if (isFromJdk(type) || type.isContainerType() || type.isReferenceType()) {
+            return !type.isContainerType() && !type.isReferenceType();
+        }
+        try {
+            Method method = type.getRawClass().getMethod("toString");
+            boolean isGenerated = type.isRecordType() && Modifier.isFinal(method.getModifiers());
+            return method.getDeclaringClass() != Object.class && !isGenerated;
+        } catch (NoSuchMethodException isInterface) {
+            return false;
         }
     }
 
@@ -98,6 +125,7 @@ final class JsonModule extends SimpleModule {
             addKeyDeserializer(type, new KeyDeserializer() {
                 @Override
                 public Object deserializeKey(String key, DeserializationContext context) throws IOException {
+                    checkLength(scalar, key, context.getParser());
                     T value = scalar.parse(key);
                     if (value == null) {
                         throw JsonMappingException.wrapWithPath(StrictDeserializer.mismatch(context, "expected " + scalar.expected()), null, key);
@@ -119,8 +147,28 @@ final class JsonModule extends SimpleModule {
         }
     }
 
+    /** Applies Jackson's limit to a number in a string or a key, which the parser has not checked. */
+    private static void checkLength(JsonScalar<?> scalar, String text, JsonParser parser) throws IOException {
+        if (Number.class.isAssignableFrom(scalar.type())) {
+            parser.streamReadConstraints().validateFPLength(text.length());
+        }
+    }
+
     private static boolean isCustom(JsonFormat.Value format) {
-        return format != null && (format.hasPattern() || format.hasShape() || format.hasTimeZone());
+        return format.hasPattern() || format.hasShape() || format.hasTimeZone();
+    }
+
+    /** A list's format also reaches its items, so a feature counts only for the types that it is about. */
+    private static boolean changesWriting(JsonFormat.Value format, Class<?> type) {
+        return isCustom(format) || type == ZonedDateTime.class && Boolean.TRUE.equals(format.getFeature(Feature.WRITE_DATES_WITH_ZONE_ID));
+    }
+
+    private static boolean changesReading(JsonFormat.Value format, Class<?> type) {
+        boolean isTime = type == Date.class || type.getPackageName().equals("java.time");
+        boolean hasTimeFeature = format.isLenient()
+            || Boolean.TRUE.equals(format.getFeature(Feature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE))
+            || format.getFeature(Feature.READ_DATE_TIMESTAMPS_AS_NANOSECONDS) != null;
+        return isCustom(format) || isTime && hasTimeFeature;
     }
 
     /** Jackson's own handling of scalars, which applies to a field with {@code @JsonFormat}. It is created on first use. */
@@ -138,9 +186,16 @@ final class JsonModule extends SimpleModule {
 
         @Override
         public JsonDeserializer<?> createContextual(DeserializationContext context, BeanProperty property) throws JsonMappingException {
-            if (!isCustom(findFormatOverrides(context, property, handledType()))) {
-                return this;
-            }
+            return changesReading(findFormatOverrides(context, property, handledType()), handledType()) ? standard(context, property) : this;
+        }
+
+        /** The value of a null with {@code Nulls.AS_EMPTY}, such as "" or 0. */
+        @Override
+        public Object getEmptyValue(DeserializationContext context) throws JsonMappingException {
+            return standard(context, null).getEmptyValue(context);
+        }
+
+        private JsonDeserializer<?> standard(DeserializationContext context, BeanProperty property) throws JsonMappingException {
             return ((DefaultDeserializationContext) Standard.MAPPER.getDeserializationContext())
                 .createDummyInstance(context.getConfig())
                 .findContextualValueDeserializer(context.constructType(handledType()), property);
@@ -150,6 +205,8 @@ final class JsonModule extends SimpleModule {
         public T deserialize(JsonParser parser, DeserializationContext context) throws IOException {
             if (!scalar.accepts().test(parser.currentToken())) {
                 throw StrictDeserializer.mismatch(context, scalar.expected(), parser.currentToken());
+            } else if (parser.hasToken(JsonToken.VALUE_STRING)) {
+                checkLength(scalar, parser.getText(), parser);
             }
             T value = scalar.type() == byte[].class && context.getAttribute(JsonSyntax.Parser.class) instanceof JsonSyntax.Parser source
                 ? readBytes(source, parser.getText())
@@ -190,7 +247,7 @@ final class JsonModule extends SimpleModule {
 
         @Override
         public JsonSerializer<?> createContextual(SerializerProvider provider, BeanProperty property) throws JsonMappingException {
-            if (!isCustom(findFormatOverrides(provider, property, handledType()))) {
+            if (!changesWriting(findFormatOverrides(provider, property, handledType()), handledType())) {
                 return this;
             }
             return provider.handlePrimaryContextualization(Standard.MAPPER.getSerializerProviderInstance().findValueSerializer(handledType()), property);
@@ -206,6 +263,10 @@ final class JsonModule extends SimpleModule {
     static final class RecordAccessors extends DefaultAccessorNamingStrategy.Provider {
         @Override
         public AccessorNamingStrategy forRecord(MapperConfig<?> config, AnnotatedClass record) {
+            JsonAutoDetect detection = record.getAnnotation(JsonAutoDetect.class);
+            if (detection != null && (detection.getterVisibility() != Visibility.DEFAULT || detection.isGetterVisibility() != Visibility.DEFAULT)) {
+                return super.forRecord(config, record);
+            }
             return new DefaultAccessorNamingStrategy.RecordNaming(config, record) {
                 @Override
                 public String findNameForRegularGetter(AnnotatedMethod method, String name) {

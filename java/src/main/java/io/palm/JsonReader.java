@@ -24,6 +24,8 @@ final class JsonReader {
 
     private final Type type;
     private volatile Bound bound;
+    /** Why every value is refused, if the type needs Jackson 3. Otherwise null. */
+    private String refusal;
 
     /** Throws IllegalArgumentException if the type or a part of it cannot be read. */
     JsonReader(Type type) {
@@ -33,9 +35,15 @@ final class JsonReader {
             ((DefaultDeserializationContext) mapper.getDeserializationContext())
                 .createDummyInstance(mapper.getDeserializationConfig())
                 .findRootValueDeserializer(mapper.constructType(type));
+        } catch (Jackson3.Refused refused) { // each read fails in the same way, so the rest of the program can run
+            refusal = refused.getMessage();
         } catch (JsonMappingException error) {
             throw explain(error);
         }
+    }
+
+    String refusal() {
+        return refusal;
     }
 
     /** Reads a whole text. Throws IllegalArgumentException if it is malformed or does not match the type. */

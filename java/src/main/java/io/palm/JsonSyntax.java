@@ -100,7 +100,7 @@ final class JsonSyntax {
 
         @Override
         public byte[] getBinaryValue(Base64Variant variant) throws IOException {
-            return bytesOf(getText());
+            return hasToken(JsonToken.VALUE_STRING) ? bytesOf(getText()) : super.getBinaryValue(variant);
         }
     }
 

@@ -9,6 +9,7 @@ import java.lang.reflect.Type;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 
 /** Decodes a JSON object keyed by parameter name into the arguments of a method. */
@@ -29,13 +30,18 @@ final class NamedParameters {
             String name = declared == null ? parameter.getName() : declared.value();
             JsonReader reader = new JsonReader(types[i]);
             String orElse = Types.raw(types[i]) == Optional.class ? "null" : null;
-            if (declared != null && !declared.orElse().isEmpty()) {
+            if (declared != null && !declared.orElse().isEmpty() && reader.refusal() == null) {
                 orElse = checkDefault(declared, reader);
             }
             if (parameters.put(name, new Named(reader, orElse)) != null) {
                 throw new IllegalArgumentException("two parameters are named " + name);
             }
         }
+    }
+
+    /** Returns why no payload can be decoded, if a parameter needs Jackson 3. Otherwise null. */
+    String refusal() {
+        return parameters.values().stream().map(named -> named.reader().refusal()).filter(Objects::nonNull).findFirst().orElse(null);
     }
 
     /** Returns the arguments in order. An empty payload counts as an empty object. */

@@ -81,6 +81,11 @@ public class PayloadType<T> {
         return type.getTypeName();
     }
 
+    /** Returns why no payload can be decoded, if the type needs Jackson 3. Otherwise null. */
+    final String refusal() {
+        return json == null ? null : json.refusal();
+    }
+
     /** Decodes the result of a function that has already run. A null result means that it returned nothing. */
     @SuppressWarnings("unchecked") // T is an Optional
     final T decodeResult(byte[] result) {

@@ -6,6 +6,8 @@ import com.fasterxml.jackson.annotation.JsonBackReference;
 import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.annotation.JsonInclude;
 import com.fasterxml.jackson.annotation.JsonProperty;
+import com.fasterxml.jackson.annotation.JsonTypeId;
+import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.annotation.JsonUnwrapped;
 import com.fasterxml.jackson.annotation.Nulls;
 import com.fasterxml.jackson.core.JsonParser;
@@ -13,11 +15,14 @@ import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.util.JsonParserDelegate;
 import com.fasterxml.jackson.databind.BeanDescription;
 import com.fasterxml.jackson.databind.BeanProperty;
+import com.fasterxml.jackson.databind.DeserializationConfig;
 import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.deser.BeanDeserializer;
 import com.fasterxml.jackson.databind.deser.CreatorProperty;
 import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
 import com.fasterxml.jackson.databind.deser.ValueInstantiator;
+import com.fasterxml.jackson.databind.deser.std.StackTraceElementDeserializer;
+import com.fasterxml.jackson.databind.introspect.AnnotatedClass;
 import com.fasterxml.jackson.databind.introspect.AnnotatedMember;
 import com.fasterxml.jackson.databind.introspect.AnnotatedParameter;
 import com.fasterxml.jackson.databind.introspect.BeanPropertyDefinition;
@@ -46,17 +51,17 @@ import java.util.stream.Stream;
 final class RequiredFields {
     /** Annotations of a field whose value does not come from a key of its own. */
     private static final List<Class<? extends Annotation>> INDIRECT =
-        List.of(JacksonInject.class, JsonAnySetter.class, JsonBackReference.class, JsonUnwrapped.class);
+        List.of(JacksonInject.class, JsonAnySetter.class, JsonBackReference.class, JsonTypeId.class, JsonUnwrapped.class);
 
     private final BeanDeserializer bean;
     /** The fields without a default value, and the position of each in that list by name. */
     private final List<SettableBeanProperty> fields = new ArrayList<>();
     private final Map<String, Integer> positions = new HashMap<>();
 
-    RequiredFields(BeanDeserializer bean, BeanDescription description, DeserializationContext context) throws IOException {
+    RequiredFields(BeanDeserializer bean, BeanDescription description, BeanProperty owner, DeserializationContext context) throws IOException {
         this.bean = bean;
         ValueInstantiator instantiator = bean.getValueInstantiator();
-        if (instantiator.canCreateUsingDelegate()) {
+        if (instantiator.canCreateUsingDelegate() || JsonModule.isPartOfException(description.getType())) {
             return;
         }
         Object blank = instantiator.canCreateUsingDefault() && !instantiator.canCreateFromObjectWith() ? instantiator.createUsingDefault(context) : null;
@@ -64,7 +69,11 @@ final class RequiredFields {
         bean.properties().forEachRemaining(all::add);
         all.sort(Comparator.comparing(field -> field instanceof CreatorProperty ? field.getCreatorIndex() : field.getPropertyIndex())); // so errors name the first missing field
         for (SettableBeanProperty field : all) {
-            if (field.getMember() != null && isRead(field) && (field.isRequired() || !isNullable(field) && !hasInitialValue(blank, field, description))) {
+            if (field.getMember() == null || !isRead(field) || isHidden(field, description, owner, context.getConfig())) {
+                continue;
+            }
+            boolean isDemanded = field.isRequired() && !isOptional(field.getType().getRawClass());
+            if (isDemanded || !isNullable(field) && !hasInitialValue(blank, field, description)) {
                 positions.put(field.getName(), fields.size());
                 fields.add(field);
             }
@@ -84,14 +93,17 @@ final class RequiredFields {
         JsonInclude include = Optional.ofNullable(field.getAnnotation(JsonInclude.class)).orElse(field.getContextAnnotation(JsonInclude.class));
         boolean isOmitted = include != null && switch (include.value()) {
             case ALWAYS, USE_DEFAULTS -> false;
-            case NON_DEFAULT -> true;
+            case NON_DEFAULT, CUSTOM -> true;
             default -> !field.getType().isPrimitive();
         };
-        return isOmitted || hasOptionalGetter(field.getMember()) || declarations(field.getMember()).anyMatch(RequiredFields::hasNullable);
+        return isOmitted || belongsToException(field) || hasOptionalGetter(field.getMember()) || declarations(field.getMember()).anyMatch(RequiredFields::hasNullable);
     }
 
     /** Returns whether annotations allow null among the items of a field, as in {@code List<@Nullable String>}. */
     static boolean hasNullableItems(BeanProperty field) {
+        if (field.getType().isReferenceType() && !field.getType().getContentType().isContainerType()) {
+            return true;
+        }
         return field.getMetadata().getContentNulls() == Nulls.SET || declarations(field.getMember())
             .anyMatch(element -> element instanceof AnnotatedParameterizedType generic
                 && Arrays.stream(generic.getAnnotatedActualTypeArguments()).anyMatch(RequiredFields::hasNullable));
@@ -109,13 +121,32 @@ final class RequiredFields {
         return value;
     }
 
-    private static boolean isRead(SettableBeanProperty field) {
+    static boolean isRead(SettableBeanProperty field) {
         JsonProperty declared = field.getAnnotation(JsonProperty.class);
         JsonIgnoreProperties ignored = field.getContextAnnotation(JsonIgnoreProperties.class);
         return !field.isIgnorable()
             && (declared == null || declared.access() != JsonProperty.Access.READ_ONLY)
             && (ignored == null || ignored.allowSetters() || !List.of(ignored.value()).contains(field.getName()))
             && INDIRECT.stream().allMatch(annotation -> field.getAnnotation(annotation) == null);
+    }
+
+    /** Returns whether Jackson keeps a field's key from the bean, because it is a type id or the field is excluded. */
+    private static boolean isHidden(SettableBeanProperty field, BeanDescription description, BeanProperty owner, DeserializationConfig config) {
+        JsonTypeInfo typing = owner == null ? null : owner.getAnnotation(JsonTypeInfo.class);
+        if (typing == null) {
+            typing = description.getClassAnnotations().get(JsonTypeInfo.class);
+        }
+        if (typing != null && !typing.visible() && typing.property().equals(field.getName())) {
+            return true;
+        }
+        AnnotatedClass type = config.introspectClassAnnotations(field.getType()).getClassInfo();
+        return Boolean.TRUE.equals(config.getAnnotationIntrospector().isIgnorableType(type));
+    }
+
+    /** Jackson reads a stack trace through a bean of its own, whose fields may be null. */
+    private static boolean belongsToException(BeanProperty field) {
+        Class<?> bean = field.getMember().getDeclaringClass();
+        return bean == Throwable.class || bean.getEnclosingClass() == StackTraceElementDeserializer.class;
     }
 
     /** Returns whether a new bean, {@code blank}, has a value other than null, 0 or false in a field. */

@@ -16,15 +16,19 @@ import java.util.stream.Stream;
 final class Signature {
     /** Whether the function is a reducer that takes two payloads. */
     final boolean folds;
-    /** Whether a returned collection is one JSON result, rather than a result for each item. */
-    final boolean returnsOneValue;
     final boolean mayReturnNothing;
+    /** Whether a returned collection is one JSON result, rather than a result for each item. */
+    private final boolean returnsOneValue;
+    /** Whether the declared type asks for a result for each item, whatever the class of the returned value. */
+    private final boolean returnsItems;
     private final boolean takesTerm;
     /** Whether the function takes {@link Part} objects instead of plain results. */
     private final boolean takesPartObjects;
     /** The type of each payload or part. Null if {@link #named} is set. */
     private final PayloadType<?> payloadType;
     private final NamedParameters named;
+    /** Why every call fails, if a type needs Jackson 3. Otherwise null. The server's other functions still work. */
+    private final String refusal;
 
     /** Throws IllegalArgumentException if the method's types do not suit its role in the server. */
     Signature(PalmServer server, String name, Method method, Types types, boolean isBatch) {
@@ -64,7 +68,27 @@ final class Signature {
             require(List.class.isAssignableFrom(Types.raw(result)) || Types.raw(result).isAssignableFrom(List.class), "it must return a List");
             result = Types.argument(result, 0);
         }
-        returnsOneValue = checkResult(result, scatters) || folds && Types.raw(result) == Types.raw(payload);
+        while (Types.raw(result) == Optional.class) {
+            result = Types.argument(result, 0);
+        }
+        Class<?> raw = Types.raw(result);
+        boolean isIterable = Iterable.class.isAssignableFrom(raw);
+        returnsItems = raw == Iterable.class || raw == Iterator.class || raw == Stream.class || scatters && (isIterable || raw == Object.class);
+        boolean hasItems = returnsItems || isIterable && !Types.isOneValue(raw) && isUntyped(Types.argument(result, 0));
+        Type encoded = hasItems ? Types.argument(result, 0) : result;
+        returnsOneValue = !hasItems && !isUntyped(result) || folds && Types.raw(types.resolve(method.getGenericReturnType())) == Types.raw(payload);
+
+        String unwritable = isUntyped(encoded) || encoded == String.class ? null : Json.checkWritable(encoded);
+        String unreadable = named == null ? payloadType.refusal() : named.refusal();
+        refusal = unreadable == null ? unwritable : unreadable;
+        if (refusal != null) {
+            System.err.println("palm: every call of " + name + " will fail: " + refusal);
+        }
+    }
+
+    /** Returns whether each item of a returned value is a result of its own. */
+    boolean isSeveralResults(Iterable<?> value) {
+        return !returnsOneValue && (returnsItems || !Types.isOneValue(value.getClass()));
     }
 
     /**
@@ -72,6 +96,9 @@ final class Signature {
      * the payload does not match the declared type.
      */
     Object[] arguments(byte[] payload, boolean isJoined) {
+        if (refusal != null) {
+            throw new BadPayload("cannot run: " + refusal);
+        }
         try {
             if (takesTerm) {
                 return new Object[] {Long.valueOf(new String(payload, StandardCharsets.UTF_8))};
@@ -103,23 +130,6 @@ final class Signature {
             results.add(takesPartObjects ? part : part.result() == null ? null : payloadType.decode(part.result()));
         }
         return results;
-    }
-
-    /** Checks that a result type has an encoding. Returns true only if the type is always a single result. */
-    private static boolean checkResult(Type type, boolean scatters) {
-        Class<?> raw = Types.raw(type);
-        Type item = Types.argument(type, 0);
-        if (raw == Optional.class) {
-            return checkResult(item, scatters);
-        } else if (isUntyped(type) || Iterable.class.isAssignableFrom(raw) && isUntyped(item)) {
-            return false;
-        }
-        boolean several = raw == Iterable.class || raw == Iterator.class || raw == Stream.class || scatters && Iterable.class.isAssignableFrom(raw);
-        Type encoded = several ? item : type;
-        if (!isUntyped(encoded) && encoded != String.class) {
-            Json.checkWritable(encoded);
-        }
-        return !several;
     }
 
     private static boolean isUntyped(Type type) {

@@ -1,5 +1,6 @@
 package io.palm;
 
+import com.fasterxml.jackson.annotation.JsonFormat;
 import com.fasterxml.jackson.annotation.JsonIdentityInfo;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.core.JsonParser;
@@ -8,6 +9,7 @@ import com.fasterxml.jackson.databind.BeanDescription;
 import com.fasterxml.jackson.databind.BeanProperty;
 import com.fasterxml.jackson.databind.DeserializationConfig;
 import com.fasterxml.jackson.databind.DeserializationContext;
+import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JavaType;
 import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonMappingException;
@@ -15,8 +17,10 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.deser.AbstractDeserializer;
 import com.fasterxml.jackson.databind.deser.BeanDeserializer;
 import com.fasterxml.jackson.databind.deser.BeanDeserializerModifier;
+import com.fasterxml.jackson.databind.deser.DefaultDeserializationContext;
+import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
+import com.fasterxml.jackson.databind.deser.ValueInstantiator;
 import com.fasterxml.jackson.databind.deser.std.DelegatingDeserializer;
-import com.fasterxml.jackson.databind.deser.std.StdDeserializer;
 import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
 import com.fasterxml.jackson.databind.exc.MismatchedInputException;
 import com.fasterxml.jackson.databind.introspect.BeanPropertyDefinition;
@@ -24,12 +28,10 @@ import com.fasterxml.jackson.databind.type.ArrayType;
 import com.fasterxml.jackson.databind.type.CollectionType;
 import com.fasterxml.jackson.databind.type.MapType;
 import com.fasterxml.jackson.databind.type.ReferenceType;
-import com.fasterxml.jackson.databind.type.TypeFactory;
 import com.fasterxml.jackson.databind.util.AccessPattern;
 import com.fasterxml.jackson.databind.util.ClassUtil;
 import com.fasterxml.jackson.databind.util.NameTransformer;
 import java.io.IOException;
-import java.lang.reflect.Array;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Optional;
@@ -38,14 +40,20 @@ import java.util.Optional;
 @SuppressWarnings("serial") // never serialized
 final class StrictDeserializer extends DelegatingDeserializer {
     private final BeanDescription description;
+    /** The field that holds the value or a collection of them, or null at the top level. */
+    private final BeanProperty owner;
     private final boolean allowsNull;
+    /** Whether {@code @JsonFormat} makes this an enum that is written as its index. */
+    private final boolean isIndexed;
     /** Created on first use, because the fields of a recursive type are not known before. */
     private volatile RequiredFields required;
 
-    private StrictDeserializer(JsonDeserializer<?> standard, BeanDescription description, boolean allowsNull) {
+    private StrictDeserializer(JsonDeserializer<?> standard, BeanDescription description, BeanProperty owner, boolean allowsNull, boolean isIndexed) {
         super(standard);
         this.description = description;
+        this.owner = owner;
         this.allowsNull = allowsNull;
+        this.isIndexed = isIndexed;
     }
 
     static JsonMappingException mismatch(DeserializationContext context, String problem) {
@@ -67,7 +75,7 @@ final class StrictDeserializer extends DelegatingDeserializer {
 
     @Override
     protected JsonDeserializer<?> newDelegatingInstance(JsonDeserializer<?> standard) {
-        return new StrictDeserializer(standard, description, allowsNull);
+        return new StrictDeserializer(standard, description, owner, allowsNull, isIndexed);
     }
 
     @Override
@@ -76,7 +84,14 @@ final class StrictDeserializer extends DelegatingDeserializer {
         checkCanCreate(property);
         boolean isNullable = property != null && property.getMember() != null
             && (property.getType().equals(declared) ? RequiredFields.isNullable(property) : RequiredFields.hasNullableItems(property));
-        return new StrictDeserializer(context.handleSecondaryContextualization(_delegatee, property, declared), description, isNullable);
+        boolean hasIndexShape = false;
+        if (handledType().isEnum()) {
+            JsonFormat.Value format = findFormatOverrides(context, property, handledType());
+            hasIndexShape = isIndexShape(format) || isIndexShape(JsonFormat.Value.from(description.getClassAnnotations().get(JsonFormat.class)));
+            isNullable |= Boolean.TRUE.equals(format.getFeature(JsonFormat.Feature.READ_UNKNOWN_ENUM_VALUES_AS_NULL));
+        }
+        JsonDeserializer<?> standard = context.handleSecondaryContextualization(_delegatee, property, declared);
+        return new StrictDeserializer(standard, description, property, isNullable, hasIndexShape);
     }
 
     @Override
@@ -89,9 +104,10 @@ final class StrictDeserializer extends DelegatingDeserializer {
     @Override
     public Object deserialize(JsonParser parser, DeserializationContext context) throws IOException {
         JsonToken first = parser.currentToken();
-        if (_delegatee instanceof BeanDeserializer bean && (first == JsonToken.START_OBJECT || first == JsonToken.FIELD_NAME || first == JsonToken.END_OBJECT)) {
+        boolean isObject = first == JsonToken.START_OBJECT || first == JsonToken.FIELD_NAME || first == JsonToken.END_OBJECT;
+        if (_delegatee instanceof BeanDeserializer bean && isObject) {
             if (required == null) {
-                required = new RequiredFields(bean, description, context);
+                required = new RequiredFields(bean, description, owner, context);
             }
             return required.read(parser, context);
         }
@@ -100,7 +116,7 @@ final class StrictDeserializer extends DelegatingDeserializer {
             throw mismatch(context, "expected " + expected());
         }
         try {
-            Object value = _delegatee.deserialize(parser, context);
+            Object value = _delegatee.deserialize(parser, isIndexed ? allowingIndexes(parser, context) : context);
             return value == null ? getNullValue(context) : value;
         } catch (MismatchedInputException | InvalidDefinitionException error) { // the latter for a string in place of a nested array
             if (!error.getPath().isEmpty() || error instanceof InvalidDefinitionException && !first.isScalarValue()) {
@@ -114,7 +130,7 @@ final class StrictDeserializer extends DelegatingDeserializer {
     public Object getNullValue(DeserializationContext context) throws JsonMappingException {
         if (handledType() == Optional.class) {
             return Optional.empty();
-        } else if (allowsNull || RequiredFields.isOptional(handledType()) || handledType() == Object.class || JsonNode.class.isAssignableFrom(handledType())) {
+        } else if (allowsNull || canHoldNull()) {
             return _delegatee.getNullValue(context);
         }
         throw mismatch(context, expected(), JsonToken.VALUE_NULL);
@@ -135,6 +151,21 @@ final class StrictDeserializer extends DelegatingDeserializer {
         return description.getBeanClass();
     }
 
+    private boolean canHoldNull() {
+        Class<?> type = handledType();
+        return description.getType().isReferenceType() || RequiredFields.isOptional(type) || type == Object.class || JsonNode.class.isAssignableFrom(type);
+    }
+
+    private static boolean isIndexShape(JsonFormat.Value format) {
+        return format.getShape().isNumeric() || format.getShape() == JsonFormat.Shape.ARRAY;
+    }
+
+    /** Jackson applies FAIL_ON_NUMBERS_FOR_ENUMS even to an enum that it writes as a number. */
+    private static DeserializationContext allowingIndexes(JsonParser parser, DeserializationContext context) {
+        DeserializationConfig config = context.getConfig().without(DeserializationFeature.FAIL_ON_NUMBERS_FOR_ENUMS);
+        return ((DefaultDeserializationContext) context).createInstance(config, parser, null);
+    }
+
     private String expected() {
         Class<?> type = handledType().isPrimitive() ? ClassUtil.wrapperType(handledType()) : handledType();
         for (JsonScalar<?> scalar : JsonScalar.ALL) {
@@ -153,13 +184,18 @@ final class StrictDeserializer extends DelegatingDeserializer {
     /** Reports now what Jackson would report for every payload. */
     private void checkCanCreate(BeanProperty property) {
         boolean lacksConstructor = _delegatee instanceof AbstractDeserializer
-            || _delegatee instanceof BeanDeserializer bean && !bean.getValueInstantiator().canInstantiate();
+            || _delegatee instanceof BeanDeserializer bean && !canInstantiate(bean.getValueInstantiator());
         boolean namesAnotherClass = List.of(JsonTypeInfo.class, JsonIdentityInfo.class).stream()
             .anyMatch(annotation -> description.getClassAnnotations().has(annotation) || property != null && property.getAnnotation(annotation) != null);
-        if (lacksConstructor && !namesAnotherClass) {
+        boolean isIgnored = property instanceof SettableBeanProperty field && field.getMember() != null && !RequiredFields.isRead(field);
+        if (lacksConstructor && !namesAnotherClass && !isIgnored) {
             throw new IllegalArgumentException("PALM cannot create a " + handledType().getTypeName()
                 + ": it needs a constructor without parameters or with @JsonCreator, or @JsonTypeInfo if it is abstract");
         }
+    }
+
+    private static boolean canInstantiate(ValueInstantiator instantiator) {
+        return instantiator.canInstantiate() || instantiator.canCreateFromBigInteger() || instantiator.canCreateFromBigDecimal();
     }
 
     /** Applies the wrapper to every type. */
@@ -172,7 +208,7 @@ final class StrictDeserializer extends DelegatingDeserializer {
 
         @Override
         public JsonDeserializer<?> modifyDeserializer(DeserializationConfig config, BeanDescription bean, JsonDeserializer<?> standard) {
-            return new StrictDeserializer(standard, bean, false);
+            return new StrictDeserializer(standard, bean, null, false, false);
         }
 
         @Override
@@ -197,33 +233,11 @@ final class StrictDeserializer extends DelegatingDeserializer {
             return modifyDeserializer(config, bean, standard);
         }
 
-        /** Jackson reads the items of a primitive array without their deserializer, so read them as a list. */
         @Override
         public JsonDeserializer<?> modifyArrayDeserializer(DeserializationConfig config, ArrayType type, BeanDescription bean, JsonDeserializer<?> standard) {
             Class<?> item = type.getContentType().getRawClass();
             boolean needsList = item.isPrimitive() && item != byte.class && item != char.class;
-            return modifyDeserializer(config, bean, needsList ? new PrimitiveArray(type, config.getTypeFactory()) : standard);
-        }
-    }
-
-    private static final class PrimitiveArray extends StdDeserializer<Object> {
-        private final Class<?> item;
-        private final JavaType list;
-
-        PrimitiveArray(ArrayType type, TypeFactory types) {
-            super(type);
-            item = type.getContentType().getRawClass();
-            list = types.constructCollectionType(List.class, ClassUtil.wrapperType(item));
-        }
-
-        @Override
-        public Object deserialize(JsonParser parser, DeserializationContext context) throws IOException {
-            List<?> items = context.readValue(parser, list);
-            Object array = Array.newInstance(item, items.size());
-            for (int i = 0; i < items.size(); i++) {
-                Array.set(array, i, items.get(i));
-            }
-            return array;
+            return modifyDeserializer(config, bean, needsList ? new PrimitiveArrayDeserializer(standard, null) : standard);
         }
     }
 }

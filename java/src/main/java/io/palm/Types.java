@@ -5,10 +5,12 @@ import java.lang.reflect.ParameterizedType;
 import java.lang.reflect.Type;
 import java.lang.reflect.TypeVariable;
 import java.lang.reflect.WildcardType;
+import java.nio.file.Path;
 import java.util.Arrays;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
@@ -17,6 +19,8 @@ import java.util.stream.Stream;
  * Jackson, which a server of bytes and text need not load.
  */
 final class Types {
+    private static final Set<String> ONE_VALUE = Set.of("com.fasterxml.jackson.databind.JsonNode", "tools.jackson.databind.JsonNode");
+
     private final Map<Type, Type> arguments = new HashMap<>();
 
     Types(Class<?> type) {
@@ -59,6 +63,11 @@ final class Types {
             return hasErasedArgument(array.getGenericComponentType());
         }
         return type instanceof TypeVariable<?> variable && variable.getGenericDeclaration() instanceof Class;
+    }
+
+    /** Returns whether a class is one JSON value although it is Iterable. Iterating over a JSON object would lose its keys. */
+    static boolean isOneValue(Class<?> type) {
+        return type != null && (Path.class.isAssignableFrom(type) || ONE_VALUE.contains(type.getName()) || isOneValue(type.getSuperclass()));
     }
 
     private void bind(Type type) {
