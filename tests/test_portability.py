@@ -32,6 +32,8 @@ TOOLS = ("numpy", "psutil", "pytest-timeout")
 PLUGINS = ("-p", "pytest_timeout", "-p", "palm.pytest_plugin")
 """Loading the other installed plugins would take seconds."""
 
+pytestmark = pytest.mark.long
+
 
 def run_quick_tests(python: str, **environment: str) -> None:
     done = subprocess.run(

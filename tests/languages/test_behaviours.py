@@ -273,6 +273,7 @@ def test_every_client_uses_tasks_alike(perform: Perform) -> None:
         check(perform("result", id), Error("MessageFailed", True, text="has 3 results"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("language", ["java", "node"])
 def test_waiting_for_a_task_survives_the_loss_of_its_gateway(
     request: pytest.FixtureRequest, deployment: Deployment, language: str

@@ -6,10 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.languages.conftest import JAVA_COMMAND, JUNIT
 from tests.support.tools import require
 
 
+@pytest.mark.long
 def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, tmp_path: Path) -> None:
     """Two other Java tests pass: a seed gives the same history twice, and servers run in their test's process."""
     require("junit")

@@ -52,7 +52,11 @@ class Language(NamedTuple):
     """The type of exception that the functions raise."""
 
 
-@pytest.fixture(scope="module", params=["python", "java", "node"])
+LONG_PYTHON, LONG_JAVA = (pytest.param(name, marks=pytest.mark.long) for name in ("python", "java"))
+"""Node starts fastest, so it is the sample. test_behaviours.py starts every language as a server and as a client."""
+
+
+@pytest.fixture(scope="module", params=[LONG_PYTHON, LONG_JAVA, "node"])
 def language(request: pytest.FixtureRequest) -> Language:
     if request.param == "python":
         return Language(str(HERE / "odd.py"), f"{HERE / 'kinds.py'}:{{}}", HERE / "odd.py", "python", "ValueError")
@@ -67,7 +71,7 @@ def language(request: pytest.FixtureRequest) -> Language:
     )
 
 
-PYTHON_AND_NODE = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
+PYTHON_AND_NODE = pytest.mark.parametrize("language", [LONG_PYTHON, "node"], indirect=True, scope="module")
 """Each Java server takes two processes, so test_simulated.py covers Java's server kinds in the simulator."""
 
 

@@ -44,6 +44,7 @@ def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
     }
 
 
+@pytest.mark.parametrize("programs", ["java", pytest.param("node", marks=pytest.mark.long)], indirect=True)
 def test_functions_behave_as_on_real_processes(
     programs: dict[str, list[str]], capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,6 +72,7 @@ def test_functions_behave_as_on_real_processes(
         assert "odd is closed" in capfd.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("programs", ["java"], indirect=True)
 def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[str]]) -> None:
     """A scatter with a failing part, joined branches, and a reduction with a message that cannot be added all work.
@@ -90,6 +92,7 @@ def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[s
         features.branch_gets_its_results_before_an_error(client)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("programs", ["node"], indirect=True)
 def test_frozen_ordered_sink_does_not_roll_the_store_back(programs: dict[str, list[str]]) -> None:
     """The instance freezes between its read and its write, and continues after the job has ended elsewhere."""
@@ -152,6 +155,7 @@ def scenario_file(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "words.yaml"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenario_file", ["concurrent"], indirect=True)
 def test_same_seed_gives_the_same_trace(scenario_file: Path) -> None:
     """This holds even if an instance dies during concurrent calls, and no process is left behind."""
@@ -161,9 +165,8 @@ def test_same_seed_gives_the_same_trace(scenario_file: Path) -> None:
     assert not [child for child in psutil.Process().children(recursive=True) if child.name().startswith("node")]
 
 
-@pytest.mark.parametrize(
-    "scenario_file", ["example", pytest.param("concurrent", marks=pytest.mark.long)], indirect=True
-)
+@pytest.mark.long
+@pytest.mark.parametrize("scenario_file", ["example", "concurrent"], indirect=True)
 def test_scenario_also_runs_on_real_processes(scenario_file: Path) -> None:
     """The scenario's fault kills an instance as its program starts the twentieth message."""
     with cheap_processes():

@@ -67,6 +67,7 @@ def check_batch_with_a_bad_payload(client: Client) -> None:
     assert results == [b"[5,0]", b"[7,2]", b"[8,3]"]
 
 
+@pytest.mark.long
 def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> None:
     """The reducer's typed `key` function rejects the bad payload before it can fail a merge."""
     with simulated_client(program, "concat") as client:
@@ -77,6 +78,7 @@ def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> No
         assert client.call("squares.square", [1, 2, 3]) == b"[1,4,9]"
 
 
+@pytest.mark.long
 def test_branches_carry_typed_values(program: list[str]) -> None:
     with simulate(simulated([*program, "fork"]), name="fork", seed=7) as sim:
         sim.serve(simulated([*program, "meet"]), name="meet")
@@ -91,6 +93,7 @@ def served() -> Iterator[Served]:
         yield gateway(made)
 
 
+@pytest.mark.long
 def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str], served: Served) -> None:
     shop = served.cluster.serve(script=f"exec: {shlex.join(program)} shop")
     try:

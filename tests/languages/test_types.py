@@ -5,11 +5,14 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.tools import require
 
 HERE = Path(__file__).parent
 
 
+@pytest.mark.long
 def test_type_declarations_match_the_library() -> None:
     """`types.mts` contains valid uses, and invalid ones marked with `@ts-expect-error`."""
     tsc = Path(require("typescript")).resolve()
