@@ -82,8 +82,12 @@ final class StrictDeserializer extends DelegatingDeserializer {
     public JsonDeserializer<?> createContextual(DeserializationContext context, BeanProperty property) throws JsonMappingException {
         JavaType declared = context.getContextualType() == null ? description.getType() : context.getContextualType();
         checkCanCreate(property);
-        boolean isNullable = property != null && property.getMember() != null
-            && (property.getType().equals(declared) ? RequiredFields.isNullable(property) : RequiredFields.hasNullableItems(property));
+        boolean isNullable = false;
+        if (property != null && property.getMember() != null) {
+            // The types also differ if a converter reads the field's value as another type.
+            boolean isItem = property.getType().getContentType() != null && !property.getType().equals(declared);
+            isNullable = isItem ? RequiredFields.hasNullableItems(property) : RequiredFields.isNullable(property);
+        }
         boolean hasIndexShape = false;
         if (handledType().isEnum()) {
             JsonFormat.Value format = findFormatOverrides(context, property, handledType());
