@@ -52,14 +52,14 @@ def _has_no_parents(table: str) -> str:
     return f"{table}.after_ids IS NULL AND (SELECT MIN(parent_id) FROM {_EDGES} WHERE task = {table}.number) IS NULL"
 
 
-def _next_blocked(number: str) -> str:
+def next_blocked(number: str) -> str:
     """Return the query for the oldest blocked task with the key of `task` whose row number is above `number`."""
     # With `is_blocked = 1`, PostgreSQL may walk the primary key, past the tasks of all other keys.
     is_later = f"(is_blocked, number) > (1, {number})"
     return f"SELECT number {_SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
 
 
-_SPARE_SLOTS = (
+SPARE_SLOTS = (
     "SELECT MIN(slots) - COUNT(*) FROM ("
     "SELECT CASE WHEN task.key_holder IS NULL THEN COALESCE(task.key_limit, 1) ELSE 0 END AS slots "
     "UNION ALL SELECT CASE WHEN started_at IS NULL THEN 0 ELSE COALESCE(key_limit, 1) END "
@@ -73,7 +73,7 @@ that task, whose own earlier run must have returned, the unblocked tasks, and th
 
 _FOLLOWER = (
     "SELECT next.number FROM palm_tasks AS task, palm_tasks AS next WHERE task.number = turn.number "
-    f"AND next.number = ({_next_blocked('task.number')}) "
+    f"AND next.number = ({next_blocked('task.number')}) "
     "AND next.queue = task.queue AND next.name = task.name AND next.key_limit >= task.key_limit "
     "AND next.key_holder IS NULL AND COALESCE(next.not_before, 0) >= COALESCE(task.not_before, 0) "
     f"AND task.unique_key IS NULL AND {_has_no_parents('task')}"
@@ -84,8 +84,8 @@ Django task because of its name, and a unique task because a transaction holds i
 
 _NEXT_IN_TURN = (
     "WITH RECURSIVE turn (number, spare_slots, position) AS ("
-    f"SELECT task.number, ({_SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number IN "
-    f"(SELECT ({_next_blocked('0')}) FROM ({_AFFECTED_KEYS}) AS task) "
+    f"SELECT task.number, ({SPARE_SLOTS}), 1 FROM palm_tasks AS task WHERE task.number IN "
+    f"(SELECT ({next_blocked('0')}) FROM ({_AFFECTED_KEYS}) AS task) "
     f"UNION ALL SELECT ({_FOLLOWER}), spare_slots - 1, position + 1 FROM turn "
     f"WHERE number IS NOT NULL AND spare_slots > 0 AND position < {MAX_UNBLOCKED_TASKS}) "
     f"SELECT number FROM turn WHERE spare_slots >= 0 UNION ALL {_AFFECTED_WITHOUT_KEY}"

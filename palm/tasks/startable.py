@@ -7,7 +7,7 @@ and so would never make an autoscaler start one.
 from __future__ import annotations
 
 from palm.ports.journal import Dialect
-from palm.tasks.blocking import listed_parents
+from palm.tasks.blocking import SPARE_SLOTS, listed_parents, next_blocked
 
 _SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
 
@@ -16,20 +16,30 @@ _HAS_TURN = (
     f"AND NOT EXISTS (SELECT 1 {_SAME_KEY} AND key_holder IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
     "AND key_holder IS NOT NULL)"
 )
+"""The task is the oldest with its key, which no function holds unless its dispatcher has died."""
+
+_HAS_SPARE_SLOT = f"task.key_limit > 1 AND task.number = ({next_blocked('0')}) AND ({SPARE_SLOTS}) >= 0"
+
+_BLOCKED = (
+    "SELECT number, namespace, server, name, key, key_limit, key_holder, not_before, after_ids, "
+    "ROW_NUMBER() OVER (PARTITION BY key ORDER BY number) AS position FROM palm_tasks "
+    "WHERE namespace = ? AND server = ? AND state = 'scheduled' AND due_at IS NULL"
+)
+"""A server's blocked tasks. With `position`, a key is looked up once, and not for each of its tasks."""
 
 
-def is_startable(dialect: Dialect) -> str:
-    """Return the SQL condition that the blocked task `task` is due, has its key's turn and has no unfinished parent.
+def startable_tasks(dialect: Dialect) -> str:
+    """Return the SQL from `FROM` on for the blocked tasks that are due, have their turn and have no unfinished parent.
 
-    Its parameters are the current time, and the time after which a living dispatcher has sent a heartbeat.
+    Its parameters are the namespace, the server, the current time, and the earliest heartbeat of a living dispatcher.
     """
     # Scalar subqueries make PostgreSQL look up each parent, whatever its statistics say.
     is_unfinished = "(SELECT 1 FROM palm_tasks AS parent WHERE parent.finished_at IS NULL AND {}) = 1"
     listed = is_unfinished.format("parent.namespace = task.namespace AND parent.id = listed.value")
     recorded = is_unfinished.format("parent.number = edge.parent")
     return (
-        "task.state = 'scheduled' AND task.due_at IS NULL AND COALESCE(task.not_before, 0) <= ? "
-        f"AND CASE WHEN task.key IS NULL OR ({_HAS_TURN}) "
+        f"FROM ({_BLOCKED}) AS task WHERE COALESCE(task.not_before, 0) <= ? "
+        f"AND CASE WHEN task.key IS NULL OR (task.position = 1 AND ({_HAS_TURN} OR {_HAS_SPARE_SLOT})) "
         f"THEN NOT EXISTS (SELECT 1 FROM {listed_parents(dialect)} WHERE {listed}) AND NOT EXISTS "
         f"(SELECT 1 FROM palm_task_dependencies AS edge WHERE edge.task = task.number AND {recorded}) END"
     )

@@ -36,7 +36,7 @@ from palm.tasks.records import (
     route_pattern,
 )
 from palm.tasks.requests import FOREVER_S, NewTask, Request
-from palm.tasks.startable import is_startable
+from palm.tasks.startable import startable_tasks
 from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, is_deleted, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.wire.metadata import decode_progress
@@ -446,8 +446,7 @@ class TaskTable:
         delayed = {server for (server, *_), counts in groups.items() if counts["delayed"]}
         for server in sorted(delayed - self._dispatchers(tx).keys()) if delayed else ():
             for *group, count in tx.execute(
-                f"SELECT {columns}, COUNT(*) FROM palm_tasks AS task WHERE namespace = ? AND server = ? AND {where} "
-                f"AND {is_startable(self.journal.dialect)} GROUP BY {columns}",
+                f"SELECT {columns}, COUNT(*) {startable_tasks(self.journal.dialect)} AND {where} GROUP BY {columns}",
                 [self.namespace, server, time.time(), time.time() - DISPATCHER_TIMEOUT_S],
             ):
                 groups[tuple(group)].update(waiting=count, delayed=-count)

@@ -60,3 +60,22 @@ def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request
     connection = None if dialect == "sqlite" else psycopg.connect(url, autocommit=True)
     with closing(open_journal(url)) as journal, closing(connection or journal):
         check()
+
+
+@pytest.mark.parametrize(("limit", "waiting"), [(1, 0), (2, 1)])
+def test_task_counts_if_its_key_has_a_spare_slot(limit: int, waiting: int, postgres_url: str) -> None:
+    with closing(Client(journal=postgres_url)) as client, closing(open_journal(postgres_url)) as journal:
+        for route in "a.run", "b.run":
+            client.enqueue(route, key="k", limit=limit)
+        with journal.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET is_blocked = 0, state = 'running', started_at = 1 WHERE server = 'a'")
+        assert [one.waiting for one in TaskTable(journal, "palm").backlogs()] == [0, waiting]
+
+
+def test_django_task_counts_under_its_name(tmp_path: Path) -> None:
+    with closing(Client(journal=f"{tmp_path}/j.db")) as client, closing(open_journal(f"{tmp_path}/j.db")) as journal:
+        client.enqueue_many("django.run", [1, 2], key="k")
+        with journal.transaction() as tx:
+            tx.execute("UPDATE palm_tasks SET name = 'shop.send'")
+        [(name, backlog)] = TaskTable(journal, "palm").backlogs_by_name()
+    assert (name, backlog.waiting, backlog.delayed) == ("shop.send", 1, 1)
