@@ -1,12 +1,13 @@
 /** The last argument of a server's function: its message's metadata, and access to the cluster. See server.d.ts. */
 
 import { PalmError } from "./error.js";
-import { encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
+import { encode, encodeHeaders, encodeJson, resultDecoderFor } from "./payloads.js";
 import { CALL } from "./requests.js";
 import { Store } from "./store.js";
 import { Writer } from "./wire.js";
 
 const LEVELS = { debug: 10, info: 20, warning: 30, error: 40 };
+const MAX_PROGRESS_BYTES = 4096;
 
 /** The methods are getters, so that they still work after destructuring, as in `(payload, { log }) => ...`. */
 export class Message {
@@ -54,6 +55,24 @@ export class Message {
       const answer = await this.#request(request.texts(14, encodeHeaders(headers)), headers !== undefined);
       const isNone = answer.count > 0 && (returns ?? "bytes") !== "bytes";
       return isNone ? undefined : decode(answer.values[0]);
+    };
+  }
+
+  get progress() {
+    const { progress } = this.#details.job; // each task has a job of its own
+    return progress && JSON.parse(new TextDecoder().decode(progress));
+  }
+
+  get setProgress() {
+    return (value) => {
+      const { job } = this.#details;
+      if (!job.task) return;
+      const json = encodeJson(value ?? null);
+      if (json.length > MAX_PROGRESS_BYTES) {
+        throw new PalmError("BadRequest", `the progress has ${json.length} bytes of JSON, but the limit is ${MAX_PROGRESS_BYTES}`, true);
+      }
+      job.progress = json;
+      this.#worker.sendProgress(job);
     };
   }
 

@@ -75,6 +75,10 @@ export interface TaskOptions {
   expiresAt?: Date;
   /** Tasks with the same key run one at a time, in the order in which they were enqueued. */
   key?: string;
+  /** How many tasks with the `key` may run at once. They still start in order. */
+  limit?: number;
+  /** If a task with this value, route and payload has yet to start, it is returned and no other is stored. */
+  unique?: string;
   /** Start the task only when these tasks are done. */
   after?: string | PalmTask | readonly (string | PalmTask)[];
   /** How long the task and its result are kept after it has finished. */
@@ -127,6 +131,9 @@ export interface TaskInfo {
   readonly route: string;
   readonly priority: number;
   readonly key?: string;
+  readonly limit?: number;
+  /** The last stored progress of the task's function. */
+  readonly progress?: unknown;
   readonly enqueuedAt: Date;
   /** When a delayed task becomes due. */
   readonly dueAt?: Date;

@@ -36,6 +36,13 @@ export interface Message {
   call(route: string, payload: Value, options?: NestedCallOptions & { returns?: "bytes" }): Promise<Buffer>;
   call(route: string, payload: Value, options: NestedCallOptions & { returns: "text" }): Promise<string>;
   call<T = unknown>(route: string, payload: Value, options: NestedCallOptions & { returns: "json" }): Promise<T>;
+  /** The task's last progress, if any. A later try starts with the last stored value, which is its checkpoint. */
+  readonly progress: unknown;
+  /**
+   * Reports a background task's progress as up to 4 KiB of JSON, which `info()` shows within about two seconds. This is
+   * cheap enough for a tight loop, and does nothing if the message is not a task.
+   */
+  setProgress(value: unknown): void;
   /** Writes a line to the instance's log, tagged with this message. */
   log(line: string, level?: "debug" | "info" | "warning" | "error"): void;
   /** Logs that the code has reached a named point. */

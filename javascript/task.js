@@ -9,27 +9,30 @@ const MAX_WAIT_MS = 20_000;
 const CONFLICT = 409;
 
 export async function enqueue(gateways, route, body, options) {
-  const { id = await randomId(), delayMs, at, expiresMs, expiresAt, key, after = [], keepMs, priority, trace, headers, ...unknown } = options;
+  const { id = await randomId(), delayMs, at, expiresMs, expiresAt, key, limit, unique, after = [], keepMs, priority, trace, headers, ...unknown } = options;
   if (Object.keys(unknown).length) { // a task with a misspelt option would start at once
     throw new PalmError("BadRequest", `enqueue has no option ${Object.keys(unknown).join(" or ")}`, true);
   }
   if (expiresMs !== undefined && expiresAt !== undefined) {
     throw new PalmError("BadRequest", "the task has both expiresMs and expiresAt; set only one of them", true);
   }
+  if (limit != null && key == null) {
+    throw new PalmError("BadRequest", "limit needs a key, because it counts the running tasks with that key", true);
+  }
   // With an id, the request can be repeated at another gateway without storing a second task.
   const task = new PalmTask(gateways, id);
-  const parameters = { id: task.id, delay: seconds(delayMs), at: at?.toISOString(), key, keep: seconds(keepMs) };
+  const parameters = { id: task.id, delay: seconds(delayMs), at: at?.toISOString(), key, limit, unique, keep: seconds(keepMs) };
   const query = [
     ...Object.entries({ ...parameters, expires: expiresAt?.toISOString() ?? seconds(expiresMs) }),
     ...[after].flat().map((parent) => ["after", parent.id ?? parent]),
   ].flatMap(([name, value]) => (value === undefined || value === null ? [] : `${name}=${encodeURIComponent(value)}`));
   const path = () => `enqueue/${encodeURIComponent(route)}?${query.join("&")}`;
   const response = await gateways.send("POST", path, { headers: httpHeaders(headers, priority, trace), body, timeoutMs: TIMEOUT_MS });
-  const { warning } = response.json();
+  const { id: storedId = task.id, warning } = response.json();
   if (warning) {
     console.warn(`palm: ${warning}`);
   }
-  return task;
+  return new PalmTask(gateways, storedId); // with `unique`, it may be another task
 }
 
 export class PalmTask {
@@ -56,7 +59,8 @@ export class PalmTask {
       .map((name) => [`${name}At`, new Date(task[`${name}_at`] * 1000)]);
     const { id, state, route, priority, attempts } = task;
     const error = task.error ? errorOfProblem(task.error) : undefined;
-    return { id, state, route, priority, key: task.key ?? undefined, ...Object.fromEntries(times), attempts, error };
+    const optional = ["limit", "progress"].filter((name) => task[name] != null).map((name) => [name, task[name]]);
+    return { id, state, route, priority, key: task.key ?? undefined, ...Object.fromEntries([...times, ...optional]), attempts, error };
   }
 
   async result(options = {}) {

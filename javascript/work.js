@@ -122,6 +122,8 @@ function decodeJob(data) {
     else if (field === 8) job.caller = text(value);
     else if (field === 9) job.id = value.toString();
     else if (field === 10) job.idOffset = value % 2 ? -(value + 1) / 2 : value / 2; // zigzag encoding
+    else if (field === 11) job.task = value;
+    else if (field === 12) job.progress = value;
   }
   const pairs = texts.flatMap((name, i) => (i % 2 ? [] : [[name, texts[i + 1]]]));
   job.headers = pairs.length ? Object.freeze(Object.fromEntries(pairs)) : NO_HEADERS;

@@ -15,7 +15,7 @@ import { Work } from "./work.js";
 export const SOCKET_VARIABLE = "PALM_WORKER";
 
 /** The fields of FromWorker and ToWorker. The protocol calls OUTCOMES_READY Ring, REQUEST Ask, and SETTINGS Birth. */
-const [OFFERS, READY, OUTCOMES_READY, FAILED, REQUEST, LOGGED, YIELDED, FINISHED] = [1, 2, 3, 4, 6, 7, 8, 9];
+const [OFFERS, READY, OUTCOMES_READY, FAILED, REQUEST, LOGGED, YIELDED, FINISHED, PROGRESS] = [1, 2, 3, 4, 6, 7, 8, 9, 10];
 const [SETTINGS, WORK, END, ANSWER, CANCEL] = [1, 2, 3, 4, 5];
 
 /** The instance is notified of new outcomes when they reach this size, or after this interval. */
@@ -24,7 +24,7 @@ const NOTIFY_INTERVAL_MS = 1;
 
 export class WorkerProcess {
   /** The settings that the instance sends at startup. Release 0.2.0 sends only `db`. */
-  settings = { db: undefined, revision: 0, maxResults: Infinity, maxResultsBytes: Infinity };
+  settings = { db: undefined, revision: 0, maxResults: Infinity, maxResultsBytes: Infinity, progressPauseMs: 0 };
   requests = new Requests((request) => this.#send(REQUEST, request));
   #functions;
   #options;
@@ -39,6 +39,9 @@ export class WorkerProcess {
   #outcomePipe;
   #pendingBytes = 0;
   #notifiedAt = 0;
+  /** The jobs of the tasks whose latest progress has not been sent, and the time before which none is. */
+  #unsentProgress = new Set();
+  #progressAt = 0;
 
   constructor(functions, options) {
     this.#functions = functions;
@@ -58,6 +61,24 @@ export class WorkerProcess {
 
   sendLog(record) {
     this.#send(LOGGED, record);
+  }
+
+  /** Sends a task's progress at once, unless it has just sent a value. A busy loop runs no timers, so this reads the clock too. */
+  sendProgress(job) {
+    const waitMs = this.#progressAt - performance.now();
+    if (waitMs > 0 && !this.#unsentProgress.size) {
+      setTimeout(() => this.#flushProgress(), waitMs).unref();
+    }
+    this.#unsentProgress.add(job);
+    if (waitMs <= 0) this.#flushProgress();
+  }
+
+  #flushProgress() {
+    for (const job of this.#unsentProgress) {
+      this.#send(PROGRESS, new Writer().bytes(1, job.task).bytes(2, job.progress));
+      this.#unsentProgress.delete(job);
+      this.#progressAt = performance.now() + this.settings.progressPauseMs;
+    }
   }
 
   /** Streams a result. Resolves on the next turn of the event loop, so that even a busy generator can be cancelled. */
@@ -86,6 +107,7 @@ export class WorkerProcess {
       else if (field === 6) this.settings.revision = value;
       else if (field === 7) this.settings.maxResults = value;
       else if (field === 8) this.settings.maxResultsBytes = value;
+      else if (field === 9) this.settings.progressPauseMs = value / 1000;
     }
     const watchdog = new Worker(new URL("watchdog.js", import.meta.url), { workerData: this.#path });
     watchdog.on("message", () => this.#start());
@@ -121,6 +143,7 @@ export class WorkerProcess {
   async #runConcurrentCall(work) {
     const startedAt = performance.now();
     const outcomes = await this.#callNext(work);
+    this.#flushProgress();
     const tookNs = Math.round((performance.now() - startedAt) * 1e6);
     this.#send(FINISHED, new Writer().number(1, work.number).bytes(2, outcomes).number(3, tookNs));
   }
@@ -128,7 +151,9 @@ export class WorkerProcess {
   async #runSerialCalls(work) {
     this.#notifiedAt = performance.now();
     while (this.#claimCall()) {
-      this.#writeOutcomes(await this.#callNext(work));
+      const outcomes = await this.#callNext(work);
+      this.#flushProgress();
+      this.#writeOutcomes(outcomes);
       if (performance.now() - this.#notifiedAt > NOTIFY_INTERVAL_MS) {
         this.#notify();
       }

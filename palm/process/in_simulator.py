@@ -38,6 +38,7 @@ from palm.wire.worker_messages import (
     FunctionRequest,
     Logged,
     Outcome,
+    Progress,
     RequestKind,
     Threw,
     Yielded,
@@ -172,6 +173,8 @@ def _run_until_finished(
                     server.mark(line.mark)
                 else:
                     server.log.log(line.level, "%s", line.text)
+            case Progress() as progress if invocation := _works()[0].invocation:
+                invocation.report_progress(*progress)
             case Yielded() as early if not is_closed:
                 streamed += 1
                 try:

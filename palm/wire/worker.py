@@ -17,7 +17,7 @@ from palm.wire import gateway_pb2
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
-from palm.wire.metadata import Metadata, metadata_of
+from palm.wire.metadata import MAX_PROGRESS_BYTES, Metadata, metadata_of
 from palm.wire.worker_messages import (
     CallResults,
     Expired,
@@ -30,6 +30,7 @@ from palm.wire.worker_messages import (
     NestedError,
     Outcome,
     OutcomesReady,
+    Progress,
     RequestKind,
     RequestResult,
     ServerDescription,
@@ -59,10 +60,17 @@ ends the current batch of calls.
 
 
 def encode_init(
-    server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "", max_results_bytes: int = 0
+    server: str,
+    instance: Peer,
+    max_payload_bytes: int,
+    native: bytes = b"",
+    db: str = "",
+    max_results_bytes: int = 0,
+    progress_pause_s: float = 0,
 ) -> bytes:
     message = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
     message.revision, message.max_results, message.max_results_bytes = REVISION, MAX_PARTS, max_results_bytes
+    message.progress_pause_us = int(progress_pause_s * 1e6)
     return _framed(pb.ToWorker(birth=message))
 
 
@@ -106,11 +114,15 @@ def encode_work(
     return b"".join(((len(tag) + size).to_bytes(PREFIX_BYTES, "big"), tag, body, consecutive))
 
 
+_STAGE_BYTES = 7
+"""`Job.task` is the stage in this many bytes, followed by the fence."""
+
 _SEQUENCE = pb.Work.SEQUENCE_FIELD_NUMBER
 _WORK = varint(pb.ToWorker.WORK_FIELD_NUMBER << 3 | 2)
 
 
 def _job_message(header: Header, metadata: Metadata) -> pb.Job:
+    stage = header.stage + metadata.first_stage
     return pb.Job(
         client=header.job.client,
         number=header.job.number,
@@ -122,6 +134,8 @@ def _job_message(header: Header, metadata: Metadata) -> pb.Job:
         caller=header.caller,
         id=metadata.id,
         id_offset=metadata.id_offset,
+        task=metadata.fence and stage.to_bytes(_STAGE_BYTES) + metadata.fence,
+        progress=metadata.progress if metadata.progress_stage == stage else None,
     )
 
 
@@ -243,6 +257,9 @@ def _decode_message(body: bytes) -> WorkerMessage:
             yielded = message.yielded
             result = (yielded.output, yielded.result) if yielded.HasField("output") else yielded.result
             return Yielded(MessageRef(yielded.message.work, yielded.message.index), yielded.index, result)
+        case "progress" if len(message.progress.value) <= MAX_PROGRESS_BYTES:
+            task = message.progress.task
+            return Progress(task[_STAGE_BYTES:], int.from_bytes(task[:_STAGE_BYTES]), message.progress.value)
         case "finished":
             return Finished(
                 message.finished.work, decode_outcomes(bytearray(), message.finished.ended), message.finished.took_ns

@@ -176,7 +176,15 @@ class Logged(NamedTuple):
     mark: str
 
 
-AdapterMessage = Native | FunctionRequest | Logged | Yielded
+class Progress(NamedTuple):
+    """A value that a task's function has set as its progress. See `palm.ports.child.ProgressCallback`."""
+
+    fence: bytes
+    stage: int
+    value: bytes
+
+
+AdapterMessage = Native | FunctionRequest | Logged | Yielded | Progress
 """The message types that only workers in certain programming languages send."""
 
 WorkerMessage = ServerDescription | WorkerReady | OutcomesReady | StartFailure | Finished | AdapterMessage

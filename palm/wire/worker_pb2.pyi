@@ -47,7 +47,7 @@ COMPARE_AND_SET: Op
 INCREMENT: Op
 
 class FromWorker(_message.Message):
-    __slots__ = ("offers", "ready", "ring", "failed", "native", "ask", "logged", "yielded", "finished")
+    __slots__ = ("offers", "ready", "ring", "failed", "native", "ask", "logged", "yielded", "finished", "progress")
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     RING_FIELD_NUMBER: _ClassVar[int]
@@ -57,6 +57,7 @@ class FromWorker(_message.Message):
     LOGGED_FIELD_NUMBER: _ClassVar[int]
     YIELDED_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     offers: Offers
     ready: Ready
     ring: Ring
@@ -66,7 +67,8 @@ class FromWorker(_message.Message):
     logged: Logged
     yielded: Yielded
     finished: Finished
-    def __init__(self, offers: _Optional[_Union[Offers, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., ring: _Optional[_Union[Ring, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., native: _Optional[bytes] = ..., ask: _Optional[_Union[Ask, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., yielded: _Optional[_Union[Yielded, _Mapping]] = ..., finished: _Optional[_Union[Finished, _Mapping]] = ...) -> None: ...
+    progress: Progress
+    def __init__(self, offers: _Optional[_Union[Offers, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., ring: _Optional[_Union[Ring, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., native: _Optional[bytes] = ..., ask: _Optional[_Union[Ask, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., yielded: _Optional[_Union[Yielded, _Mapping]] = ..., finished: _Optional[_Union[Finished, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
     __slots__ = ("birth", "work", "end", "answer", "cancel")
@@ -151,7 +153,7 @@ class Callers(_message.Message):
     def __init__(self, name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Birth(_message.Message):
-    __slots__ = ("server", "instance", "max_payload_bytes", "native", "db", "revision", "max_results", "max_results_bytes")
+    __slots__ = ("server", "instance", "max_payload_bytes", "native", "db", "revision", "max_results", "max_results_bytes", "progress_pause_us")
     SERVER_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     MAX_PAYLOAD_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +162,7 @@ class Birth(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     MAX_RESULTS_FIELD_NUMBER: _ClassVar[int]
     MAX_RESULTS_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_PAUSE_US_FIELD_NUMBER: _ClassVar[int]
     server: str
     instance: str
     max_payload_bytes: int
@@ -168,7 +171,8 @@ class Birth(_message.Message):
     revision: int
     max_results: int
     max_results_bytes: int
-    def __init__(self, server: _Optional[str] = ..., instance: _Optional[str] = ..., max_payload_bytes: _Optional[int] = ..., native: _Optional[bytes] = ..., db: _Optional[str] = ..., revision: _Optional[int] = ..., max_results: _Optional[int] = ..., max_results_bytes: _Optional[int] = ...) -> None: ...
+    progress_pause_us: int
+    def __init__(self, server: _Optional[str] = ..., instance: _Optional[str] = ..., max_payload_bytes: _Optional[int] = ..., native: _Optional[bytes] = ..., db: _Optional[str] = ..., revision: _Optional[int] = ..., max_results: _Optional[int] = ..., max_results_bytes: _Optional[int] = ..., progress_pause_us: _Optional[int] = ...) -> None: ...
 
 class Ready(_message.Message):
     __slots__ = ("shares", "cancellable")
@@ -205,6 +209,14 @@ class Yielded(_message.Message):
     result: bytes
     output: str
     def __init__(self, message: _Optional[_Union[MessageRef, _Mapping]] = ..., index: _Optional[int] = ..., result: _Optional[bytes] = ..., output: _Optional[str] = ...) -> None: ...
+
+class Progress(_message.Message):
+    __slots__ = ("task", "value")
+    TASK_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    task: bytes
+    value: bytes
+    def __init__(self, task: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class Finished(_message.Message):
     __slots__ = ("work", "ended", "took_ns")
@@ -285,7 +297,7 @@ class PartFailed(_message.Message):
     def __init__(self, part: _Optional[int] = ..., reason: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Job(_message.Message):
-    __slots__ = ("client", "number", "trace", "session", "stage", "stream", "header", "caller", "id", "id_offset")
+    __slots__ = ("client", "number", "trace", "session", "stage", "stream", "header", "caller", "id", "id_offset", "task", "progress")
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +308,8 @@ class Job(_message.Message):
     CALLER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     ID_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TASK_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     client: str
     number: int
     trace: bytes
@@ -306,7 +320,9 @@ class Job(_message.Message):
     caller: str
     id: str
     id_offset: int
-    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ..., stream: bool = ..., header: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ...) -> None: ...
+    task: bytes
+    progress: bytes
+    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ..., stream: bool = ..., header: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ..., task: _Optional[bytes] = ..., progress: _Optional[bytes] = ...) -> None: ...
 
 class Ring(_message.Message):
     __slots__ = ("over", "took_ns", "more")

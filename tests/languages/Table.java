@@ -98,6 +98,18 @@ public class Table implements Lifecycle {
         return Message.current().tries();
     }
 
+    @PalmFunction(retries = 1, backoff = 0.01)
+    public int resumes(int rows) {
+        Integer checkpoint = Palm.progress(Integer.class);
+        for (int row = 1; row <= rows; row++) {
+            Palm.setProgress(checkpoint == null ? row : "ñ " + row);
+        }
+        if (Message.current().tries() == 1) {
+            throw new Retry("later");
+        }
+        return checkpoint == null ? -1 : checkpoint;
+    }
+
     @PalmFunction(retries = 1, backoff = 0.01, retryOn = IOException.class)
     public String insists(String text) {
         throw new Retry(text);
@@ -160,6 +172,8 @@ public class Table implements Lifecycle {
             case "state" -> client.task(name).state().name().toLowerCase(Locale.ROOT);
             case "result" -> client.task(name).result(String.class, timeout);
             case "results" -> client.task(name).results(String.class, timeout);
+            case "progress" -> client.task(name).info().progress(String.class);
+            case "limit" -> client.task(name).info().limit();
             case "cancel" -> client.task(name).cancel();
             case "replay" -> {
                 client.task(name).replay();
@@ -188,6 +202,8 @@ public class Table implements Lifecycle {
             "trace", value -> options.trace(HexFormat.of().parseHex(value.asText())),
             "headers", value -> options.header("user", value.get("user").asText())
         ).forEach((name, set) -> Optional.ofNullable(given.get(name)).ifPresent(set));
+        Optional.ofNullable(given.get("limit")).ifPresent(value -> options.limit(value.asInt()));
+        Optional.ofNullable(given.get("unique")).ifPresent(value -> options.unique(value.asText()));
         return options;
     }
 

@@ -37,6 +37,10 @@ const functions = {
     backoffMs: 3_600_000,
     retryOn: never,
   }),
+  resumes: text((rows, { progress: checkpoint, setProgress, tries }) => {
+    for (let row = 1; row <= Number(rows); row++) setProgress(checkpoint === undefined ? row : `ñ ${row}`);
+    return tries === 1 ? fail(new Retry("later")) : String(checkpoint ?? -1);
+  }, { retries: 1, backoffMs: 10 }),
   insists: text((reason) => fail(new Retry(reason)), { retries: 1, backoffMs: 10, retryOn: never }),
   unretried: text((reason) => fail(new Retry(reason, { delayMs: 0 }))),
   capped: text((reason, { tries }) => (tries <= 20 ? fail(new Error(reason)) : String(tries)), { retries: 20, backoffMs: 5, maxBackoffMs: 5 }),
@@ -57,6 +61,9 @@ async function perform(client, action, name, { payload = "", timeout = 60, delay
   if (action === "enqueue") {
     const times = { delayMs: delay && delay * 1000, at: at && new Date(at * 1000), expiresMs: expires && expires * 1000, keepMs: keep && keep * 1000 };
     return (await client.enqueue(name, payload, { ...options, ...times, trace: trace && Buffer.from(trace, "hex") })).id;
+  }
+  if (action === "progress" || action === "limit") {
+    return (await client.task(name).info())[action];
   }
   if (action === "info") {
     const { route, priority, key, attempts, dueAt, finishedAt, expiresAt, error } = await client.task(name).info();

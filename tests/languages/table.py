@@ -72,6 +72,15 @@ class Table(palm.RegisteredServer):
             raise palm.Retry("later", delay=delay_ms / 1000)
         return self.message.tries
 
+    @palm.function(retries=1, backoff=0.01, process=True)
+    def resumes(self, rows: int) -> int:
+        checkpoint = self.message.progress
+        for row in range(1, rows + 1):
+            self.message.set_progress(row if checkpoint is None else f"ñ {row}")
+        if self.message.tries == 1:
+            raise palm.Retry("later")
+        return -1 if checkpoint is None else checkpoint
+
     @palm.function(retries=1, backoff=0.01, retry_on=KeyError)
     def insists(self, text: str) -> str:
         raise palm.Retry(text)

@@ -63,6 +63,7 @@ TABLE = [
     Row("waits", "0", "2"),  # the backoff is an hour
     Row("waits", "300", "2", min_s=0.3),
     Row("waits", "-1", failed(False, "BadRequest", text="delay")),
+    Row("resumes", "3", "-1"),  # a call has no progress
     Row("insists", "", failed(False, text="the function asked to be retried (2 tries)")),
     Row("unretried", "busy", failed(True, text="busy, but it has no retries")),
     Row("capped", "", "21"),  # without max_backoff, the delays add up to minutes
@@ -92,6 +93,12 @@ def check_table(perform: Perform, server: str, now: Callable[[], float]) -> None
             check(perform("call", "back.awaits", payload=event), event, function)
 
 
+def check_checkpoint(perform: Perform, server: str, rows: int) -> None:
+    """The function sets its progress for each row, fails once, and returns the checkpoint of its second try."""
+    id = perform("enqueue", f"{server}.resumes", payload=str(rows))
+    assert (perform("result", id), perform("progress", id)) == (str(rows), f"ñ {rows}")
+
+
 def in_python(client: Client, action: str, name: str, payload: str = "", timeout: int = 60, **options: Any) -> Any:
     try:
         if action == "call":
@@ -104,6 +111,8 @@ def in_python(client: Client, action: str, name: str, payload: str = "", timeout
             options |= {"trace": bytes.fromhex(options["trace"])} if "trace" in options else {}
             return client.enqueue(name.split(","), payload, **options).id
         task = client.task(name)
+        if action in ("progress", "limit"):
+            return getattr(task.info(), action)
         if action == "info":
             info = task.info()
             kept_s = info.expires_at and round(info.expires_at - info.finished_at)
@@ -179,6 +188,7 @@ def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: 
     with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
         sim.serve(Back, name="back")
         check_table(partial(in_python, sim.client(timeout=60)), "table", lambda: sim.now)
+        check_checkpoint(partial(in_python, sim.client(timeout=60)), "table", 20)
 
 
 def test_traceback_includes_the_causes_of_an_error(deployment: Deployment, server: str) -> None:
@@ -231,9 +241,13 @@ def test_failed_task_has_the_error_of_a_call(perform: Perform, server: str) -> N
     check(perform("result", perform("enqueue", f"{server}.waits", payload="0")), "2")
 
 
+def test_retry_starts_with_the_last_progress_of_a_tight_loop(perform: Perform, server: str) -> None:
+    check_checkpoint(perform, server, 10_000)
+
+
 def test_every_client_uses_tasks_alike(perform: Perform) -> None:
     prefix = f"{uuid4().hex} ñ/?&=+%#"
-    one, later, child, broken, late = (f"{prefix}{number}" for number in range(5))
+    one, later, child, broken, late, unique = (f"{prefix}{number}" for number in range(6))
     year_2100, trace, large = 4_102_444_800, "ab" * 16, 70_000
     options = {"priority": 3, "key": prefix, "keep": 5000, "trace": trace, "headers": {"user": "ann"}}
     steps = [
@@ -259,6 +273,11 @@ def test_every_client_uses_tasks_alike(perform: Perform) -> None:
         ("result", child, {}, "añil"),
         ("enqueue", "back.raises", {"id": broken, "delay": 3600}, broken),
         ("state", broken, {}, "waiting"),
+        ("enqueue", "back.echo", {"id": unique, "unique": prefix, "delay": 3600, "key": unique, "limit": 2}, unique),
+        ("enqueue", "back.echo", {"unique": prefix}, unique),
+        ("limit", unique, {}, 2),
+        ("enqueue", "back.echo", {"limit": 2}, Error("BadRequest", True, text="limit needs a key")),
+        ("enqueue", "back.echo", {"key": "k", "limit": 0}, Error("BadRequest", True, text="from 1 to 10,000")),
         ("enqueue", "back.echo", {"delay": 1, "at": year_2100}, Error("BadRequest", True)),
         ("enqueue", "back.echo", {"after": [prefix]}, Error("NoSuchTask", True)),
         ("state", prefix, {}, Error("NoSuchTask", True)),

@@ -24,7 +24,7 @@ from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.routing import MAX_RESULTS_BYTES
 from palm.wire import worker
-from palm.wire.worker_messages import AdapterMessage, FunctionRequest, Logged, Native, Outcome, Yielded
+from palm.wire.worker_messages import AdapterMessage, FunctionRequest, Logged, Native, Outcome, Progress, Yielded
 
 EXIT_TIMEOUT_S = 10.0
 """How many seconds a worker process may take to clean up and exit."""
@@ -37,7 +37,7 @@ call. A call can block others by holding a lock while it waits for the simulator
 call for a blocked call, the simulation's outcome would depend on real time.
 """
 
-Event = FunctionRequest | Logged | Yielded | list[Outcome]
+Event = FunctionRequest | Logged | Yielded | Progress | list[Outcome]
 
 PROGRAM_HOST_VARIABLE = "PALM_PROGRAM_HOST"
 """The name of the environment variable that holds a test runner's socket path. A test runner sets this variable if it

@@ -39,6 +39,7 @@ from palm.wire.worker_messages import (
     Native,
     Outcome,
     OutcomesReady,
+    Progress,
     ServerDescription,
     StartFailure,
     Threw,
@@ -360,7 +361,7 @@ class WorkerDriver:
                     self._poller.remove_reader(self._connection.outcomes_reader)
             case Finished():
                 self._on_finished(message)
-            case Native():
+            case Native() | Progress():
                 self._events.on_message(message, None)
             case Logged():
                 self._events.on_message(message, self._context_of_mark(message) if message.mark else None)

@@ -21,6 +21,7 @@ from palm.errors import BadFrame, BadRequest
 from palm.net.background_tasks import BackgroundTasks
 from palm.net.children.connection import ChildConnection, Process
 from palm.net.children.process import describe_exit
+from palm.net.children.progress_sender import PAUSE_S
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
@@ -41,6 +42,7 @@ from palm.wire.worker_messages import (
     Logged,
     Native,
     Outcome,
+    Progress,
     ServerDescription,
     StartFailure,
     Threw,
@@ -217,7 +219,12 @@ class ExternalAdapter:
     def init_message(self) -> bytes:
         config = self._config
         return worker.encode_init(
-            config.server, config.peer, config.max_payload_bytes, db=self._db, max_results_bytes=config.results_bytes
+            config.server,
+            config.peer,
+            config.max_payload_bytes,
+            db=self._db,
+            max_results_bytes=config.results_bytes,
+            progress_pause_s=PAUSE_S,
         )
 
     def encode_work(
@@ -260,6 +267,9 @@ class ExternalAdapter:
                 parent.on_marked(message.mark, context.batch.header, message.sequence)
             elif message.mark:
                 parent.on_marked(message.mark, None, -1)
+            return
+        if isinstance(message, Progress):
+            parent.on_progress(*message)
             return
         if isinstance(message, Yielded):
             if context is not None and self._outcomes.streams(context.batch.header):

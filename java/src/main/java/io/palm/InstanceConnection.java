@@ -24,6 +24,7 @@ final class InstanceConnection {
     static final int REQUEST = 6; // Ask in the protocol
     static final int LOGGED = 7;
     static final int YIELDED = 8;
+    static final int PROGRESS = 10;
     static final int FINISHED = 9;
 
     private final SocketChannel channel;

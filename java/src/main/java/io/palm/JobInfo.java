@@ -16,6 +16,10 @@ final class JobInfo {
     boolean isStreamed;
     final Map<String, String> headers;
     String caller = "";
+    /** Names a background task in its progress reports. It is empty for any other message. */
+    byte[] task = {};
+    /** The task's last progress, as JSON. Each task has a JobInfo of its own. */
+    byte[] progress = {};
     private String id = "";
     private Long idOffset;
 
@@ -41,6 +45,8 @@ final class JobInfo {
                 case 8 -> caller = reader.text();
                 case 9 -> id = reader.text();
                 case 10 -> idOffset = reader.signedNumber();
+                case 11 -> task = reader.bytes();
+                case 12 -> progress = reader.bytes();
                 default -> { } // added by a later release
             }
         }

@@ -1,6 +1,7 @@
 package io.palm;
 
 import java.lang.reflect.Proxy;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -88,6 +89,30 @@ public final class Palm {
     public static boolean isCancelled() {
         Work work = Work.CURRENT.get();
         return work != null && work.isCancelled;
+    }
+
+    /**
+     * Reports a background task's progress as up to 4 KiB of JSON, which {@link TaskInfo#progress} shows within about two
+     * seconds. This is cheap enough for a tight loop, and does nothing outside a task. In a batch, it concerns {@link Message#current}.
+     */
+    public static void setProgress(Object value) {
+        Work work = Work.CURRENT.get();
+        JobInfo job = work == null ? null : work.firstJob();
+        if (job == null || job.task.length == 0) {
+            return;
+        }
+        byte[] json = Json.write(value).getBytes(StandardCharsets.UTF_8);
+        if (json.length > ProgressSender.MAX_BYTES) {
+            throw new PalmException.BadRequest("the progress has " + json.length + " bytes of JSON, but the limit is " + ProgressSender.MAX_BYTES, true);
+        }
+        job.progress = json;
+        Worker.current().progress.add(job, Worker.current().settings().progressPauseMicros());
+    }
+
+    /** Returns the task's last progress, or null. A later try starts with the last stored value, which is its checkpoint. */
+    public static <T> T progress(Class<T> type) {
+        Work work = Work.CURRENT.get();
+        return work == null ? null : ProgressSender.read(work.firstJob().progress, type);
     }
 
     /** Writes a line to the instance's log, tagged with the current message. */

@@ -38,6 +38,9 @@ public final class PalmTask {
 
     static PalmTask enqueue(GatewayHttp gateways, String route, byte[] payload, TaskOptions options) {
         PalmClient.checkSize(payload);
+        if (options.parameters.containsKey("limit") && !options.parameters.containsKey("key")) {
+            throw new PalmException.BadRequest("limit needs a key, because it counts the running tasks with that key", true);
+        }
         // With an id, the request can be repeated at another gateway without storing a second task.
         PalmTask task = new PalmTask(gateways, options.id == null ? UUID.randomUUID().toString().replace("-", "") : options.id);
         StringBuilder path = new StringBuilder("enqueue/" + escape(route) + "?id=" + escape(task.id));
@@ -47,7 +50,7 @@ public final class PalmTask {
         if (accepted.has("warning")) {
             System.getLogger(PalmTask.class.getName()).log(System.Logger.Level.WARNING, accepted.get("warning").asText());
         }
-        return task;
+        return new PalmTask(gateways, accepted.path("id").asText(task.id)); // with `unique`, it may be another
     }
 
     /** Returns the task's id, which its function sees as {@link Message#id}. */

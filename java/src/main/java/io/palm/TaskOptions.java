@@ -47,6 +47,16 @@ public final class TaskOptions {
         return set("key", Objects.requireNonNull(value, "key"));
     }
 
+    /** Lets this many tasks with the {@link #key} run at once. They still start in order. */
+    public TaskOptions limit(int tasks) {
+        return set("limit", Integer.toString(tasks));
+    }
+
+    /** Returns the task with this value, route and payload instead of storing another, if it has yet to start. */
+    public TaskOptions unique(String value) {
+        return set("unique", Objects.requireNonNull(value, "unique"));
+    }
+
     /** Starts the task only when the tasks with these ids are done. */
     public TaskOptions after(String... ids) {
         after.addAll(List.of(ids));

@@ -100,6 +100,15 @@ final class Work {
         messages = IntStream.range(0, all.size()).filter(accepts).mapToObj(all::get).toList();
     }
 
+    /** Returns the job of the current call's first message, even after later ones have been looked up. */
+    JobInfo firstJob() {
+        int index = 0;
+        for (long count = jobSizes[0]; count <= first; count += jobSizes[index]) {
+            index++;
+        }
+        return jobs.get(index);
+    }
+
     /** Returns the MessageRef of the current call's first message. */
     Writer reference() {
         return new Writer().number(1, number).number(2, first);

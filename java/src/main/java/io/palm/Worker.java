@@ -39,6 +39,7 @@ final class Worker {
     }
 
     final InstanceConnection connection;
+    final ProgressSender progress;
     private final String path;
     private final Object server;
     private final ServerClass serverClass;
@@ -59,6 +60,7 @@ final class Worker {
     private Worker(String path, InstanceConnection connection, Object server) {
         this.path = path;
         this.connection = connection;
+        progress = new ProgressSender(connection);
         this.server = server;
         serverClass = ServerClass.of(server);
         functions = serverClass.functions(server);
@@ -187,6 +189,7 @@ final class Worker {
         work.setThread(Thread.currentThread());
         work.call(functions.get(work.function), startedAt, outcomes);
         work.setThread(null);
+        progress.flush();
         Work.CURRENT.remove();
         clean.restore();
         unfinished.remove(work.number);
@@ -212,6 +215,7 @@ final class Worker {
                 while (shared == null ? claimPipe.read() == 1 : shared.claimCall()) {
                     work.call(function, now, frame.frame());
                     clean.restore();
+                    progress.flush();
                     if (shared == null || !shared.writeOutcome(frame)) { // written now, because the next call may crash this process
                         write(outcomePipe, frame.framed());
                     }
