@@ -15,7 +15,7 @@ import msgspec
 from palm.errors import DeadLettered, FateUnknown
 from palm.ports.journal import Row
 from palm.tasks import blocking
-from palm.tasks.notices import CHECK, READY, lane_tag
+from palm.tasks.notices import CHECK
 from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
@@ -32,6 +32,9 @@ MAX_JOINED_RESULTS_BYTES = 1 << 20
 
 TURN_WINDOW_TASKS = 256
 """How far into a lane a claim looks for tasks that have waited longer than those of a key with a `limit`."""
+
+TURN = "CASE WHEN key_limit IS NULL THEN CAST(? AS DOUBLE PRECISION) ELSE due_at END"
+"""Since when a ready task has waited for its turn. The parameter is the lane's entry in `Claims.plain_turn_at`."""
 
 PROCESS_DIED = "the process died or disconnected"
 
@@ -62,8 +65,10 @@ class Claims:
         self._server = server
         self._server_key = namespace, server
         self._dispatcher = dispatcher
-        self._plain_turn_at: dict[Lane, float] = {}
-        """For each lane whose last claim had a task with a `limit`, since when the tasks without one have waited."""
+        self.plain_turn_at: dict[Lane, float] = {}
+        """For each lane whose last claim had a task with a `limit`, since when the tasks without one have waited. Such
+        a lane is claimed in the order of `TURN`, and not of row numbers.
+        """
 
     # -- ready tasks --------------------------------------------------------------------------------------------------
 
@@ -110,15 +115,15 @@ class Claims:
             f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ?"
         )
         values = *self._server_key, lane.key, lane.key, lane.stage, first, *values, tx.namespace, lane.key, lane.key
-        if lane not in self._plain_turn_at:
+        if lane not in self.plain_turn_at:
             return tx.execute(f"SELECT {columns} {oldest} {tx.skip_locked}", [*values, limit])
         # A key with a backlog and a `limit` always has an old task ready, and by row number would take every slot. Its
         # tasks therefore queue from when they were unblocked. The outer conditions are for a row that has just changed.
         return tx.execute(
             f"SELECT {columns} FROM palm_tasks WHERE number {tx.is_among(f'SELECT number {oldest}')} "
             "AND state || '' = 'ready' AND server || '' = ? AND resume_stage = ? AND holder IS NULL "
-            f"ORDER BY CASE WHEN key_limit IS NULL THEN ? ELSE due_at END, number LIMIT ? {tx.skip_locked}",
-            [*values, limit + TURN_WINDOW_TASKS, self._server, lane.stage, self._plain_turn_at[lane], limit],
+            f"ORDER BY {TURN}, number LIMIT ? {tx.skip_locked}",
+            [*values, limit + TURN_WINDOW_TASKS, self._server, lane.stage, self.plain_turn_at[lane], limit],
         )
 
     def claim(
@@ -152,20 +157,18 @@ class Claims:
         ]
         if len(claims) < len(is_whole):
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
-        self._take_turns(tx, lane, first, claims)
+        self._take_turns(tx, lane, claims)
         return claims, len(ready) >= count or len(is_whole) < len(ready)
 
-    def _take_turns(self, tx: TaskTransaction, lane: Lane, first: int, claims: Sequence[Claim]) -> None:
+    def _take_turns(self, tx: TaskTransaction, lane: Lane, claims: Sequence[Claim]) -> None:
         """Follow up on claims that involve a `limit`, and choose the order of the lane's next claim."""
-        if claims and lane in self._plain_turn_at:  # it may have passed over lower row numbers
-            tx.remind(self._server, f"{READY} {first} {lane_tag(*lane)}")
         limited = [claim.number for claim in claims if claim.limit]
         if not limited:
-            self._plain_turn_at.pop(lane, None)
+            self.plain_turn_at.pop(lane, None)
             return
         tx.remind(self._server, f"{CHECK} {min(limited)}")  # the next tasks of their keys may follow now
-        if len(limited) < len(claims) or lane not in self._plain_turn_at:
-            self._plain_turn_at[lane] = tx.now
+        if len(limited) < len(claims) or lane not in self.plain_turn_at:
+            self.plain_turn_at[lane] = tx.now
 
     def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> bool:
         """Pass the lane's ready tasks to another server's dispatchers. Returns whether there may be more."""

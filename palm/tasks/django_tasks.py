@@ -10,13 +10,14 @@ import heapq
 from collections import deque
 from functools import partial
 from math import inf
-from typing import Callable, Collection, Mapping, NamedTuple, Sequence
+from typing import Callable, Collection, Iterator, Mapping, NamedTuple, Sequence
 
 from palm.core.limits import WINDOW_BYTES
 from palm.errors import HandlerFailed, PalmError
+from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
-from palm.tasks.claims import Claims
+from palm.tasks.claims import TURN, TURN_WINDOW_TASKS, Claims
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
 from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
@@ -107,7 +108,7 @@ class DjangoTasks:
 
     def _claim(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
         is_listed = f"number IN ({', '.join(map(str, numbers))})"
-        return self._claims.claim(tx, lane, numbers[0], len(numbers), WINDOW_BYTES, is_listed)[0]
+        return self._claims.claim(tx, lane, min(numbers), len(numbers), WINDOW_BYTES, is_listed)[0]
 
     def _rate_of(self, name: str) -> float:
         options = self.children.options_of(name)
@@ -119,11 +120,24 @@ class DjangoTasks:
         """
         more_at = tx.now if self._add_names(tx, "AND state = 'ready' ORDER BY number") else inf
         values = [tx.namespace, self._instance.name, lane.key]
-        heads = [head for head in self._first_of_each_name(tx, values) if head[1] not in paused]
-        heapq.heapify(heads)
+        heads: list[tuple[float, int, str]] = []
+        turns: dict[str, Iterator[Row]] = {}
+
+        def add_next(name: str, number: int) -> None:
+            """Add the name's next task to `heads`: the first from this row number on, unless tasks take turns."""
+            if head := next(turns[name], None) if name in turns else (0.0, number):
+                heapq.heappush(heads, (head[0], head[1], name))
+
+        for number, name in self._first_of_each_name(tx, values):
+            if name in paused:
+                continue
+            if lane in self._claims.plain_turn_at:
+                sql = f"SELECT {TURN}, number {_OF_LANE} AND name = ? ORDER BY number LIMIT {count + TURN_WINDOW_TASKS}"
+                turns[name] = iter(sorted(tx.execute(sql, [self._claims.plain_turn_at[lane], *values, name])))
+            add_next(name, number)
         numbers, starting, awaited, skipped = list[int](), list[Wanted](), list[Wanted](), list[Wanted]()
         while heads and len(starting) + len(awaited) < count:
-            number, name = heapq.heappop(heads)
+            _, number, name = heapq.heappop(heads)
             rate = self._rate_of(name)
             if rate and (start := self._rates.next_start(tx, name, rate)) > tx.now:
                 more_at = min(more_at, start)
@@ -135,7 +149,7 @@ class DjangoTasks:
                 continue
             [(found, crashes)] = rows
             if found > number:
-                heapq.heappush(heads, (found, name))
+                add_next(name, found)
                 continue
             task = Wanted(name, crashes > 0)
             if not awaited and self.children.can_start([*starting, task]):
@@ -150,7 +164,7 @@ class DjangoTasks:
                 skipped.append(task)
                 if not crashes:
                     continue
-            heapq.heappush(heads, (number + 1, name))
+            add_next(name, number + 1)
         if awaited:
             self._awaited_until[lane] = tx.now + SKIPPED_POLL_S
         if awaited or skipped:

@@ -65,8 +65,11 @@ class ReadyLanes:
 
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
         """Claim the lane's first tasks. With `leaves_retries`, skip the retries that have only just become due."""
+        is_in_order = lane not in self._claims.plain_turn_at  # otherwise the claim may pass over lower row numbers
         if self._django is not None:
-            claims, self._first[lane], more_at = self._django.claim(tx, lane, self._first[lane], count)
+            claims, first, more_at = self._django.claim(tx, lane, self._first[lane], count)
+            if is_in_order:
+                self._first[lane] = first
             if more_at > tx.now:
                 del self.pending[lane]
             if tx.now < more_at < inf:
@@ -76,7 +79,7 @@ class ReadyLanes:
             ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
         )
         claims, has_more = self._claims.claim(tx, lane, self._first[lane], count, WINDOW_BYTES, where, *values)
-        if claims:
+        if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
         if not has_more:
             self.pending.pop(lane, None)

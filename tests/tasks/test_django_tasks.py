@@ -224,3 +224,21 @@ def test_rolling_deploy_neither_drops_nor_doubles_a_firing_and_ends_with_the_new
         late = {name for at, name, _ in STARTS if at > ended + 12}
         assert late == {*new.values()} and [one.name for one in client.schedules()] == sorted([*new, "own"])
         assert all(task.enqueued_at < ended for task in client.tasks(limit=1000) if task.name == "shop.removed")
+
+
+@pytest.mark.parametrize("has_paused_name", [False, True])
+def test_backlog_of_a_key_with_a_limit_holds_up_no_other_task(has_paused_name: bool) -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        client = sim.client()
+        client._palm_tasks.table.pause("shop.paused")
+        enqueue(client, ["shop.paused"] * has_paused_name)
+        backlog = client.enqueue_many("django.run", [payload("shop.a")] * 80, key="large", limit=6)
+        others = [
+            client.enqueue("django.run", payload("shop.a"), key="small", limit=2),
+            client.enqueue("django.run", payload("shop.b")),
+        ]
+        for task in *others, backlog[-1]:
+            task.result()
+        order = [id for _, _, id in STARTS]
+        assert max(order.index(task.id) for task in others) < 30

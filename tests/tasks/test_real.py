@@ -125,6 +125,25 @@ def test_options_and_bulk_operations_from_the_shell_and_over_http(site: Site) ->
     assert http.post("/tasks/cancel?server=nobody", headers=operator).json() == {"cancelled": 0}
 
 
+def test_unique_limit_and_progress_from_the_shell_and_over_http(site: Site) -> None:
+    options = "--unique", "product-7", "--key", "tenant", "--limit", "3", "--delay", "3600"
+    id = site.tasks("enqueue", "absent.index", "7", *options)[1].strip()
+    assert site.tasks("enqueue", "absent.index", "7", *options)[1].strip() == id
+    absorbed = site.http.post("/enqueue/absent.index?unique=product-7&id=other", content="7").json()
+    assert absorbed == {"id": id, "url": f"/tasks/{id}"}
+    with site.client._palm_tasks.table.journal.transaction() as tx:
+        tx.execute("UPDATE palm_tasks SET progress = ? WHERE id = ?", [b'{"rows":400,"at":"ann"}', id])
+    assert ' progress  {"rows": 400, "at": "ann"}' in site.tasks("show", id)[1]
+    status = site.http.get(f"/tasks/{id}").json()
+    assert (status["limit"], status["progress"]) == (3, {"rows": 400, "at": "ann"})
+    [listed] = site.http.get(f"/tasks?id={id}", headers=TOKENS["read"]).json()
+    assert listed["progress"] == {"rows": 400, "at": "…"}
+    assert site.http.post("/enqueue/absent.index?key=k&limit=many").status_code == 400
+    ignored = site.http.post("/enqueue/absent.index?limit=many").json()  # as in earlier releases
+    assert "ignored unknown query parameters ['limit']" in ignored["warning"]
+    assert site.tasks("delete", id, ignored["id"])[0] == 0
+
+
 def test_missing_dispatcher_is_reported_by_palm_why_palm_tasks_and_metrics(site: Site) -> None:
     task = site.client.enqueue("nobody.home")
     why = site.cluster.palm("why", "--journal", site.journal).stdout.decode()

@@ -10,6 +10,8 @@ import sys
 import threading
 import time
 from contextlib import closing, suppress
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 from subprocess import PIPE
@@ -54,7 +56,7 @@ class Site:
 
     def enqueue(self, route: list[str], seconds: list[float], raises=None, key=None, after=(), **options) -> palm.Task:
         name = f"task {len(self.history.orders)}"
-        self.history.orders[name] = Order(route, key, after)
+        self.history.orders[name] = Order(route, key, after, options.get("limit") or 1)
         order = {"name": name, "seconds": seconds, "raises": raises, "parents": after, "owner": name}
         return self.client.enqueue(route, order, id=name, key=key, after=after, headers={"owner": name}, **options)
 
@@ -112,6 +114,40 @@ def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: S
         history.check_outcome(info, site.client.task(info.id).result(returns=dict))
     assert len(history.runs) == sum(len(order.route) for order in history.orders.values())
     assert len({run.process for run in history.runs.values()}) == 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", releases_from(3))
+def test_earlier_release_treats_a_limit_as_one_and_loses_no_unique_task(site: Site, released: str) -> None:
+    """The old worker creates the tables, and a role that may not alter them uses the options after the upgrade."""
+    old, owner_url, role = site.start("front", released), site.url, site.url.rpartition("/")[2]
+    with psycopg.connect(owner_url, autocommit=True) as owner:
+        wait_until(lambda: owner.execute("SELECT to_regclass('palm_tasks')").fetchone()[0], 60, lambda: old.output)
+        owner.execute(f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        owner.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}")
+    site.url = owner_url.replace("//palm@", f"//{role}@")
+    with palm.Client(journal=site.url) as site.client, psycopg.connect(site.url) as connection:
+        with pytest.raises(palm.JournalError, match="palm journal migrate"):
+            site.client.tasks()
+        assert run_palm("journal", "migrate", "--journal", owner_url).returncode == 0
+        enqueue_unique = partial(site.client.enqueue, "front.plain", {"seconds": [0], "name": "call"}, unique="x")
+        waiting = enqueue_unique(delay=3600)
+        assert enqueue_unique(connection=connection).id == waiting.id and waiting.cancel()
+        connection.commit()
+        ran = enqueue_unique()
+        assert ran.result() and enqueue_unique().id != ran.id
+
+        for task in [site.enqueue(["front.waits"], [0.2], key="k", limit=3) for _ in range(4)]:
+            task.result()
+        runs = site.read_log()._runs_by_key()["k"]
+        assert all(first.end <= second.start for first, second in pairwise(runs))
+        site.start("front")
+        tasks = [site.enqueue(["front.waits"], [0.5], key="k", limit=3) for _ in range(12)]
+        tasks[5].result()
+        old.interrupt()
+        assert old.wait() == 0 and all(task.result() for task in tasks)
+    site.read_log().check()
+    assert len(site.history._runs_by_key()["k"]) == 16
 
 
 def test_transaction_that_is_about_to_unblock_tasks_holds_up_no_other(postgres_url: str) -> None:
