@@ -1,4 +1,4 @@
-"""The page in Django's admin that lists, shows, replays and cancels tasks.
+"""The page in Django's admin that finds, shows, replays and cancels tasks, and lists workers and schedules.
 
 It reads the journal without importing any task, so it also shows those whose functions have been removed.
 """
@@ -19,13 +19,24 @@ from django.template.response import TemplateResponse
 from django.urls import path, reverse
 
 from palm.django.backend import Backend, journal_identity, palm_backends
-from palm.django.listing import NO_NUMBER, PAGE_TASKS, STATE_OF, Page, read_page
+from palm.django.listing import NO_NUMBER, PAGE_TASKS, STATE_OF, ListedTask, Page, read_page, read_workers
 from palm.django.models import Task
 from palm.django.results import task_error, to_datetime
-from palm.errors import BadRequest, HandlerFailed, JournalError, NoSuchTask, PalmError, format_exception_line
+from palm.errors import (
+    BadRequest,
+    DependencyFailed,
+    HandlerFailed,
+    JournalError,
+    NoSuchTask,
+    PalmError,
+    format_exception_line,
+)
 from palm.tasks.names import is_django_route, task_name
+from palm.tasks.records import SCHEDULE_KEY
 from palm.tasks.requests import check_id
-from palm.tasks.table import StoredTask
+from palm.tasks.schedules import Schedules
+from palm.tasks.table import StoredTask, TaskTable
+from palm.wire.metadata import decode_progress
 
 MAX_TEXT_LENGTH = 100_000
 """The length to which arguments and results are cut. A payload can have many megabytes."""
@@ -55,7 +66,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
 
     def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
         context, journals = self._context(request), _journals()
-        chosen = {key: request.GET.get(key, "") for key in ("backend", "state", "name")}
+        chosen = {key: request.GET.get(key, "") for key in ("backend", "state", "name", "q")}
         backend = journals.get(chosen["backend"] or next(iter(journals), ""))
         if request.method == "POST":
             return self._act(request, request.POST.getlist("task")[:PAGE_TASKS])
@@ -64,7 +75,9 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
         try:
             if backend is not None:
                 with _savepoint(backend):
-                    page = read_page(backend._table(), chosen["name"], chosen["state"], number)
+                    table = backend._table()
+                    page = read_page(table, chosen["name"], chosen["state"], number, chosen["q"].strip())
+                    context |= self._tables(table, page)
         except JournalError as error:
             self.message_user(request, str(error), messages.ERROR)
         filters = {"state": ["", *dict.fromkeys(STATE_OF.values())], "name": ["", *page.names]}
@@ -77,16 +90,50 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
                 "has_filters": True,
                 "filter_specs": [_Filter(key, values, chosen) for key, values in filters.items()],
             },
-            "tasks": [
-                task._asdict()
-                | _times(task.enqueued_at, task.started_at, task.finished_at)
-                | {"url": self._url("change", quote(task.id)), "error": task.error and _summary(task.error)}
-                for task in page.tasks
-            ],
+            "search": chosen["q"],
+            "kept": {key: value for key, value in chosen.items() if value and key != "q"},
             "newest": before and _query(chosen),
             "older": page.next_before and _query(chosen | {"before": page.next_before}),
         }
         return TemplateResponse(request, "admin/palm/task/tasks.html", context)
+
+    def _tables(self, table: TaskTable, page: Page) -> dict[str, Any]:
+        """Return the rows of the list's tables: tasks, workers and schedules."""
+        names = table.worker_names()
+        workers = [
+            worker._asdict() | {"name": names.get(worker.id, worker.id), "seen": to_datetime(worker.seen_at)}
+            for worker in read_workers(table)
+        ]
+        schedules = [
+            {"schedule": schedule, "next": to_datetime(schedule.next_at), "url": _query({"name": schedule.task_name})}
+            for schedule in Schedules(table.journal, table.namespace).all()
+            if is_django_route(schedule.route)
+        ]
+        tasks = [self._row(table, task, names) for task in page.tasks]
+        return {"tasks": tasks, "workers": workers, "schedules": schedules}
+
+    def _row(self, table: TaskTable, task: ListedTask, worker_names: dict[Any, str]) -> dict[str, Any]:
+        row = task._asdict() | _times(task.enqueued_at, task.started_at, task.finished_at)
+        row["url"] = self._url("change", quote(task.id))
+        row["arguments"] = _arguments(task.payload)
+        row["progress"] = _progress(decode_progress(task.progress))
+        if task.key is not None and task.key.startswith(SCHEDULE_KEY):
+            row["key"] = None
+        if task.error is not None:
+            row |= {"error": _summary(task.error), "cause": self._cause(table, task.error)}
+        if task.state == "running":
+            row["worker"] = worker_names.get(task.dispatcher, task.dispatcher)
+        if task.state == "waiting":
+            row["due"] = to_datetime(task.not_before if task.is_blocked else task.due_at)
+        return row
+
+    def _cause(self, table: TaskTable, error: PalmError | None) -> dict[str, str] | None:
+        """Return the id and page of the task because of which another has failed, if the admin can show it."""
+        if isinstance(error, DependencyFailed):
+            with suppress(NoSuchTask):
+                if is_django_route(str(table.route(error.task_id)[0])):
+                    return {"id": error.task_id, "url": self._url("change", quote(error.task_id))}
+        return None
 
     def change_view(self, request: Any, object_id: str, form_url: str = "", extra_context: Any = None) -> Any:
         context, id = self._context(request), unquote(object_id)
@@ -97,6 +144,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             table, info = backend._table(), stored.info
             payload = table.payload(id)
             why = info.finished_at is None and table.explain(info)
+            cause, worker_names = self._cause(table, info.error), table.worker_names()
         except NoSuchTask as error:
             raise Http404(str(error)) from error
         except JournalError as error:
@@ -111,6 +159,12 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             "task": info,
             "state": "cancelled" if info.is_cancelled else info.state,
             "why": why and _text(why),
+            "due": to_datetime(info.due_at),
+            "start_by": to_datetime(info.start_by),
+            "worker": info.state == "running" and worker_names.get(stored.dispatcher or "", stored.dispatcher),
+            "progress": _progress(info.progress),
+            "cause": cause,
+            "same_key": info.key and self._url("changelist") + _query({"backend": backend.alias, "q": info.key}),
             "queue": _text(str(call.get("queue_name", ""))),
             "args": _json(call.get("args", [])),
             "kwargs": _json(call.get("kwargs", {})),
@@ -118,7 +172,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             "traceback": info.error and _text(task_error(info.error).traceback),
             "tries": [
                 _times(None, one.started_at, one.at)
-                | {"worker": one.instance, "error": one.error and _summary(one.error)}
+                | {"worker": worker_names.get(one.instance, one.instance)}
+                | {"error": one.error and _summary(one.error)}
                 | {"traceback": one.error and _text(task_error(one.error).traceback)}
                 for one in info.tries
             ],
@@ -208,6 +263,23 @@ def _times(enqueued_at: float | None, started_at: float | None, finished_at: flo
 def _summary(error: PalmError) -> str:
     kind, text = (error.kind, error.text) if isinstance(error, HandlerFailed) else (type(error).__name__, str(error))
     return _text(format_exception_line(kind, text))
+
+
+def _arguments(payload: bytes) -> str:
+    """Write the start of a payload as the arguments of a call."""
+    call = _parse(payload)
+    if isinstance(call, str):  # it was cut
+        return _text(call.partition('"args":')[2].lstrip(" ["))
+    if not isinstance(call, dict):
+        return ""
+    args, kwargs = call.get("args", []), call.get("kwargs", {})
+    if not (isinstance(args, list) and isinstance(kwargs, dict)):  # a client may have stored anything
+        return _json([args, kwargs])
+    return ", ".join([*map(_json, args), *(f"{_text(name)}={_json(value)}" for name, value in kwargs.items())])
+
+
+def _progress(value: Any) -> str:
+    return "" if value is None else _json(value)
 
 
 def _parse(data: bytes) -> Any:

@@ -3,32 +3,58 @@
 from __future__ import annotations
 
 import time
-from typing import NamedTuple, Sequence
+from itertools import product
+from typing import Any, NamedTuple, Sequence
 
-from palm.errors import PalmError
+from palm.errors import BadRequest, PalmError
 from palm.ports.journal import Transaction
 from palm.tasks.names import IS_DJANGO, is_django_route
 from palm.tasks.records import decode_error, parse_queue
+from palm.tasks.requests import check_id
 from palm.tasks.states import IS_FINISHED, STATES
-from palm.tasks.table import TaskTable
-from palm.tasks.transaction import TaskTransaction
+from palm.tasks.table import DISPATCHER_TIMEOUT_S, TaskTable
+from palm.tasks.transaction import TaskTransaction, first_column
 
 PAGE_TASKS = 50
 NO_NUMBER = 2**63 - 1
+PREVIEW_BYTES = 2_000
+"""How much of each payload the list reads."""
 
 STATE_OF = {stored: "cancelled" if stored == "cancelled" else state.public for stored, state in STATES.items()}
 """The state that the page shows for each stored one."""
 
 
 class ListedTask(NamedTuple):
+    """A row of the list. The fields have the names of their columns, and `payload` is cut."""
+
     number: int
     id: str
     name: str
     state: str
+    queue: str
     enqueued_at: float
+    due_at: float | None
+    not_before: float | None
     started_at: float | None
     finished_at: float | None
     error: PalmError | None
+    key: str | None
+    is_blocked: int
+    dispatcher: str | None
+    progress: bytes | None
+    payload: bytes
+
+
+_COLUMNS = ", ".join([*ListedTask._fields[:-1], f"SUBSTR(payload, 1, {PREVIEW_BYTES})"])
+
+
+class Worker(NamedTuple):
+    """The dispatcher of one queue in a `palm_worker`, and the number of tasks that it is running."""
+
+    id: str
+    server: str
+    seen_at: float
+    running: int
 
 
 class Page(NamedTuple):
@@ -39,31 +65,76 @@ class Page(NamedTuple):
     next_before: int | None
 
 
-def read_page(table: TaskTable, name: str = "", state: str = "", before: int = NO_NUMBER) -> Page:
-    """List the Django tasks whose row numbers are below `before`. An empty `name` or `state` matches every task."""
+def read_page(table: TaskTable, name: str = "", state: str = "", before: int = NO_NUMBER, search: str = "") -> Page:
+    """List the Django tasks whose row numbers are below `before`. `search` is a task's id or key. An empty `name`,
+    `state` or `search` matches every task.
+    """
+    states = [stored for stored, shown in STATE_OF.items() if state in ("", shown)]
     with table.journal.transaction(read_only=True) as tx:
         TaskTransaction(tx, table.journal.dialect, table.namespace).prefer_indexes()
         servers = _distinct(tx, "server", "namespace = ?", [table.namespace])
         names = {one: _distinct(tx, "name", "namespace = ? AND server = ?", [table.namespace, one]) for one in servers}
-        numbers = [
-            number
-            for server in servers
-            for stored, shown in STATE_OF.items()
-            if state in ("", shown) and name in ("", *names[server])
-            for number in _newest(table, tx, server, name, stored, before)
-        ]
-        numbers = sorted(numbers, reverse=True)[: PAGE_TASKS + 1]
-        rows = tx.execute(
-            "SELECT queue, number, id, name, state, enqueued_at, started_at, finished_at, error FROM palm_tasks "
-            f"WHERE number IN ({', '.join(map(str, numbers[:PAGE_TASKS] or [0]))}) ORDER BY number DESC"
-        )
-    tasks = [
-        ListedTask(number, id, name or route, STATE_OF[stored], enqueued, started, ended, error and decode_error(error))
-        for queue, number, id, name, stored, enqueued, started, ended, error in rows
-        if is_django_route(route := parse_queue(queue).text)
-    ]
-    next_before = numbers[PAGE_TASKS - 1] if len(numbers) > PAGE_TASKS else None
+        servers = [server for server in servers if name in ("", *names[server])]
+        numbers = set[int]()
+        if not search:
+            for server, stored in product(servers, states):
+                numbers.update(_newest(table, tx, server, name, stored, before))
+        elif servers and states and _can_be_stored(search):
+            numbers.update(_found(table, tx, search, name, states, before))
+        newest = sorted(numbers, reverse=True)[: PAGE_TASKS + 1]
+        listed = ", ".join(map(str, newest[:PAGE_TASKS] or [0]))
+        rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_tasks WHERE number IN ({listed}) ORDER BY number DESC")
+    tasks = []
+    for row in rows:
+        task: Any = ListedTask._make(row)
+        if is_django_route(route := parse_queue(task.queue).text):
+            error = task.error and decode_error(task.error)
+            tasks.append(task._replace(name=task.name or route, state=STATE_OF[task.state], error=error))
+    next_before = newest[PAGE_TASKS - 1] if len(newest) > PAGE_TASKS else None
     return Page(tasks, sorted({name for found in names.values() for name in found}), next_before)
+
+
+def read_workers(table: TaskTable) -> list[Worker]:
+    """List the dispatchers of Django's queues that have sent a heartbeat lately."""
+    with table.journal.transaction(read_only=True) as tx:
+        TaskTransaction(tx, table.journal.dialect, table.namespace).prefer_indexes()
+        rows = tx.execute(
+            "SELECT id, server, seen_at, (SELECT COUNT(*) FROM palm_tasks WHERE namespace = worker.namespace "
+            "AND server = worker.server AND state = 'running' AND dispatcher = worker.id) "
+            f"FROM palm_dispatchers AS worker WHERE namespace = ? AND {IS_DJANGO} AND seen_at > ? ORDER BY server, id",
+            [table.namespace, time.time() - DISPATCHER_TIMEOUT_S],
+        )
+    return list(map(Worker._make, rows))
+
+
+def _can_be_stored(id_or_key: str) -> bool:
+    try:
+        return bool(check_id(id_or_key))
+    except BadRequest:
+        return False
+
+
+def _found(table: TaskTable, tx: Transaction, text: str, name: str, states: Sequence[str], before: int) -> list[int]:
+    """Return the newest tasks that have this id or key."""
+    # Each search is a range of one index. The concatenations keep the database from choosing that of a filter.
+    filters = (
+        "SUBSTR(server || '', 1, 6) = 'django' AND ? IN ('', name) "
+        f"AND state || '' IN ({', '.join('?' * len(states))}) AND NOT ({IS_FINISHED} AND due_at <= ?)"
+    )
+    searches: list[tuple[str, list[object]]] = [("id = ? AND number < ?", [text, before])]
+    if any(STATES[state].is_final for state in states):
+        finished = "key IS NOT NULL AND finished_at IS NOT NULL AND key >= ? AND (key, number) < (?, ?)"
+        searches.append((f"{finished} ORDER BY key DESC, number DESC", [text, text, before]))
+    if not all(STATES[state].is_final for state in states):
+        unfinished = "key = ? AND finished_at IS NULL AND is_blocked >= ? AND (is_blocked, number) < (?, ?)"
+        for is_blocked in 0, 1:
+            values = [text, is_blocked, is_blocked, before]
+            searches.append((f"{unfinished} ORDER BY is_blocked DESC, number DESC", values))
+    numbers = []
+    for search, values in searches:
+        sql = f"SELECT number FROM palm_tasks WHERE namespace = ? AND {filters} AND {search} LIMIT {PAGE_TASKS + 1}"
+        numbers += first_column(tx.execute(sql, [table.namespace, name, *states, time.time(), *values]))
+    return numbers
 
 
 def _distinct(tx: Transaction, column: str, where: str, values: Sequence[str]) -> list[str]:

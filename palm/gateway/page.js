@@ -3,8 +3,9 @@
 const HOUR_REFRESH_MS = 10_000;
 const SILENCE_LIMIT_MS = 10_000;  // without an event for this long, the gateway counts as unreachable
 const RECONNECT_DELAY_MS = 2_000;
+const TASK_REFRESH_MS = 500;
 const NOTICE_MS = 10_000;
-let token = sessionStorage.getItem("palm-token") ?? "", hourReadAt = -HOUR_REFRESH_MS, lastEventAt = null, noticeTimer;
+let token = sessionStorage.getItem("palm-token") ?? "", hourReadAt = -HOUR_REFRESH_MS, lastEventAt = null, noticeTimer, taskTimer;
 
 const request = (path, options) => fetch(path, {...options, headers: token ? {Authorization: `Bearer ${token}`} : {}});
 
@@ -88,11 +89,32 @@ byId("main").onclick = async event => {
 };
 
 async function findTasks() {
+  if (shownTaskId() !== null) return;  // a task's own page refreshes itself
   const query = new URLSearchParams([...new FormData(byId("tasks").querySelector("form"))].filter(([, value]) => value));
   const tasks = String(query) ? await requestJson(`tasks?${query}&limit=${MAX_FOUND_TASKS}`) : null;
   view.foundTasks = tasks?.map(task => ({...task, is_cancelled: task.error?.error === "JobCancelled"}));
   draw();
 }
+
+// The task's page has its own requests, because the snapshot is rarely refreshed if the journal has millions of tasks.
+async function followTask() {
+  const id = shownTaskId();
+  if (id === null) return;
+  const task = document.hidden ? view.task : await requestJson(`task?${new URLSearchParams({id})}`).catch(error => ({problem: error.message}));
+  if (id !== shownTaskId()) return;
+  view.task = task;
+  draw();
+  clearTimeout(taskTimer);
+  taskTimer = setTimeout(followTask, task?.finished_at ? 4 * TASK_REFRESH_MS : TASK_REFRESH_MS);
+}
+
+window.onhashchange = () => {
+  const wasOnTask = !byId("task").hidden;
+  view.task = undefined;
+  draw();
+  followTask();
+  if (wasOnTask) byId(location.hash.slice(1))?.scrollIntoView();  // the section was hidden when the browser tried
+};
 
 byId("tasks").onsubmit = event => {
   event.preventDefault();
@@ -171,4 +193,5 @@ byId("login").onsubmit = event => {
 };
 document.onvisibilitychange = draw;
 window.palmGateway = {show};
+followTask();
 listen();

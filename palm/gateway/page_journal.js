@@ -4,6 +4,7 @@ const dateTime = at => at == null ? "–" : new Date(at * 1000).toLocaleString([
 const STATE_CLASSES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
 const TASK_STATES = ["waiting", "running", "done", "failed"];
 const TASK_ROWS = 5;
+const MAX_PROGRESS_LENGTH = 100;
 const MAX_FOUND_TASKS = 1000;  // the limit of GET /tasks
 const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
@@ -34,20 +35,23 @@ const searchView = () => [h("form", {"data-key": "task search", role: "search"},
 function errorGroupsView(groups, total, failed) {
   const grouped = sum(groups.map(group => group.tasks));
   const rows = visibleRows("task errors", groups, TASK_ROWS).map(group => h("tr",
-    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest ${group.latest}`)), countCell(group.tasks, true)));
+    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest `, taskLink(group.latest))), countCell(group.tasks, true)));
   return groups.length ? [h("h3", "Errors of tasks", grouped < failed && h("span.note", ` for ${number(grouped)} of ${number(failed)} failed tasks`)),
     table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS, total, command: "palm tasks errors"})] : [];
 }
 
+const taskButton = task => task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
+  : task.state !== "done" && actionButton("Cancel", "cancelTask", task.id);
+
 function taskTable(key, tasks, total = tasks.length, command = "") {
   const rows = visibleRows(key, tasks, TASK_ROWS).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
-    h("td", task.id, h("span.note", ` · ${task.name || arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
+    h("td", taskLink(task.id), h("span.note", ` · ${task.name || arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
       task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), task.is_blocked && h("span.note", " · waits for other tasks"),
+      task.state === "running" && task.progress !== null && h("p.note", JSON.stringify(task.progress).slice(0, MAX_PROGRESS_LENGTH)),
       !task.is_cancelled && task.error && h("p.note.bad", errorText(task.error)), triesView(task.tries)),
     h("td.number.wide", dateTime(task.enqueued_at)),
     h("td.number.wide", task.started_at && task.state !== "waiting" ? time(1000 * Math.max(0, (task.finished_at ?? view.snapshot.at) - task.started_at)) : "–"),
-    h("td.number", task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
-      : task.state !== "done" && actionButton("Cancel", "cancelTask", task.id))));
+    h("td.number", taskButton(task))));
   return tasks.length ? [h("h3", key), h("div.tasks", table({state: "", task: "", enqueued: "number.wide", "run time": "number.wide", "": ""}, rows)),
     showAll(key, tasks, {count: TASK_ROWS, total, command})] : [];
 }

@@ -177,6 +177,9 @@ function navigationView({problem_count: problems, held_job_count: held, task_cou
 }
 
 function draw() {
+  const taskId = shownTaskId();
+  document.body.classList.toggle("one-task", taskId !== null);
+  fill("task", taskId !== null && taskView(taskId, view.task));
   if (!view.snapshot || document.hidden) return;
   byId("namespace").textContent = view.snapshot.namespace ?? "";
   for (const [id, render] of Object.entries(VIEWS)) fill(id, render(view.snapshot));

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from aiohttp import web
 
 from palm.core.route import Route, parse_route
-from palm.errors import BadRequest, NoSuchTask, WaitTimeout
+from palm.errors import BadRequest, DependencyFailed, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
 from palm.gateway.drain import Drain
@@ -37,6 +37,7 @@ MAX_INLINE_BYTES = 64 * 1024
 """Results up to this size are included in the response of `GET /tasks/ID`."""
 
 MAX_LISTED = 1_000
+MAX_PREVIEW_BYTES = 10_000
 
 _CONDITIONS = ("expires", "key", "after", "overlap")
 """Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
@@ -65,6 +66,7 @@ class TaskRoutes:
         return [
             (Scope.CALL, web.post("/enqueue/{route}", self._enqueue, expect_handler=defer_continue)),
             (Scope.READ, web.get("/tasks", self._list)),
+            (Scope.READ, web.get("/task", self._page)),
             (Scope.OPERATE, web.post("/tasks/pause", self._pause)),
             (Scope.OPERATE, web.post("/tasks/resume", self._resume)),
             (Scope.OPERATE, web.post("/tasks/cancel", self._cancel_all)),
@@ -135,6 +137,11 @@ class TaskRoutes:
         return _respond(
             request, visible_to(request, list(map(as_dict, tasks))), "id", "state", "server", "function", "limit"
         )
+
+    async def _page(self, request: web.Request) -> web.Response:
+        id, may_see_data = check_id(request.query.get("id", "")), Scope.OPERATE in granted_scopes(request)
+        page = await self._client.use_tasks(lambda table: _read_page(table, id, may_see_data))
+        return web.json_response(visible_to(request, page))
 
     async def _pause(self, request: web.Request) -> web.Response:
         await self._client.use_tasks(lambda table: table.pause(*_query(request, "target")))
@@ -254,6 +261,29 @@ def as_dict(info: TaskInfo) -> dict[str, Any]:
     responses.
     """
     return info.as_dict(details)
+
+
+def _read_page(table: TaskTable, id: str, with_data: bool) -> dict[str, Any]:
+    """Return what the dashboard shows of one task. `with_data` adds the start of its payload and results."""
+    stored = table.read(id)
+    info = stored.info
+    page = as_dict(info) | {"is_cancelled": info.is_cancelled}
+    if info.finished_at is None:
+        page["detail"] = table.explain(info)
+    if info.state == "running" and stored.dispatcher:
+        page["worker"] = table.worker_names().get(stored.dispatcher, stored.dispatcher)
+    if isinstance(info.error, DependencyFailed):
+        page["failed_parent"] = info.error.task_id
+    if with_data:
+        page["payload"] = _preview(table.payload(id))
+        page["result"] = _preview(b"\n".join(stored.results))
+        page["traceback"] = getattr(info.error, "remote_traceback", "")
+    return page
+
+
+def _preview(data: bytes) -> str:
+    text = data[:MAX_PREVIEW_BYTES].decode(errors="backslashreplace")
+    return f"{text} … ({len(data):,} bytes)" if len(data) > MAX_PREVIEW_BYTES else text
 
 
 def _require_call_or_operate(request: web.Request) -> None:

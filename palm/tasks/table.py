@@ -491,6 +491,11 @@ class TaskTable:
         with self.journal.transaction(read_only=True) as tx:
             return self._dispatchers(tx)[server] > 0
 
+    def worker_names(self) -> dict[str, str]:
+        """Return a name for each running dispatcher's id: its machine, if known, and the start of the id."""
+        rows = self._heartbeats("id, machine")
+        return {id: f"{machine} ({id[:8]})" if machine else id for _, id, machine in rows}
+
     def functions(self) -> dict[str, set[str]]:
         """Return the functions of each server that has a dispatcher. A server is left out while one of its dispatchers
         is of release 0.3.0, which does not list them.

@@ -60,14 +60,34 @@ def test_operator_finds_reads_replays_and_cancels_tasks(tab: Page, shop: str, tm
         order = tab.request.post(f"{shop}/orders", form={"address": f"{EVIL}.invalid", "item": "rope"}).json()
         with pytest.raises(DependencyFailed):
             client.task(order["receipt"].rpartition("/")[2]).result(timeout=120)
-        client.enqueue("django.run", {"task": "shop.tasks.clean", "args": [EVIL]}, id="later/1", delay=3600)
+        client.enqueue(
+            "django.run",
+            {"task": "shop.tasks.clean", "args": [EVIL], "kwargs": {"w": "w" * 300}},
+            id="later/1",
+            delay=3600,
+        )
 
+        tab.set_viewport_size({"width": 1300, "height": 800})
         tab.goto(f"{shop}/admin/")
         tab.fill("#id_username", "ann")
         tab.fill("#id_password", "rope")
         tab.keyboard.press("Enter")
-        tab.get_by_role("link", name="Tasks").click()
+        tab.get_by_role("link", name="Tasks", exact=True).click()
         expect(rows).to_contain_text(["shop.tasks.clean", "shop.tasks.send_receipt", "shop.tasks.charge"])
+
+        expect(rows.nth(2)).to_contain_text("shop.tasks.charge(1)")
+        expect(tab.locator("#workers tbody td").nth(1)).to_have_text("django")
+        expect(tab.locator("#schedules")).to_contain_text("0 3 * * * Europe/Madrid")
+        table, filters = (tab.locator(part).bounding_box() for part in ("#result_list", "#changelist-filter"))
+        assert table["x"] + table["width"] <= filters["x"] and filters["x"] + filters["width"] <= 1300
+        rows.nth(1).locator("td").get_by_role("link").click()  # the cause of the receipt's failure
+        expect(tab.locator("h1").last).to_have_text("shop.tasks.charge")
+        tab.go_back()
+        tab.get_by_placeholder("Id or key").fill("later/1")
+        tab.keyboard.press("Enter")
+        expect(rows).to_have_count(1)
+        expect(rows).to_contain_text("due 20")
+        tab.go_back()
 
         tab.get_by_label("Select later/1").check()
         tab.get_by_role("button", name="Cancel selected").click()

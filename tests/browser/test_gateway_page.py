@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
+import sqlite3
 import threading
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -315,6 +317,37 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         tab.get_by_role("button", name="Find tasks").click()
         expect(found.locator("details p")).to_have_count(2)
         assert stranded.info().is_cancelled and tab.evaluate("window.pwned") is None
+
+
+@pytest.mark.parametrize("token", ["read", "operator"])
+def test_page_of_one_task_follows_it_and_shows_its_payload_only_to_an_operator(
+    opened: Open, own: Cluster, tmp_path: Path, token: str
+) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    (tmp_path / "token").write_text(TOKEN)
+    with Client(journal=journal) as client, closing(sqlite3.connect(tmp_path / "journal.db")) as database:
+        parent = client.enqueue("mail.send", f"secret {EVIL}", id=MARKUP, key="tenant-7", limit=3)
+        client.enqueue("mail.send", id="receipt", after=parent)
+        url = gateway(own, "--journal", journal, f"--{token}-token-file", str(tmp_path / "token")).url
+        tab = opened(url)
+        tab.goto(f"{url}/#task/receipt")
+        tab.fill("#token", TOKEN)
+        tab.keyboard.press("Enter")
+        page = tab.locator("#task")
+        expect(page).to_contain_text("no dispatcher is running for server 'mail'", timeout=20_000)
+        parent.cancel()
+        page.get_by_role("link", name=MARKUP).click()
+        expect(page).to_contain_text("tenant-7, at most 3 at once", timeout=20_000)
+        with database:
+            database.execute("UPDATE palm_tasks SET progress = ? WHERE number = 1", [b'{"rows": 400, "at": "secret"}'])
+        expect(page).to_contain_text('"rows":400', timeout=20_000)
+        assert page.inner_text().count("secret") == (2 if token == "operator" else 0)
+        expect(page.get_by_role("button", name="Replay")).to_have_count(int(token == "operator"))
+        expect(tab.locator("#tasks")).to_be_hidden()
+        page.get_by_role("link", name="All tasks").click()
+        tab.locator("#tasks").get_by_role("link", name="receipt").first.click()
+        expect(page.locator("h2")).to_have_text("Task receipt")
+        assert tab.evaluate("window.pwned") is None
 
 
 def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(opened: Open, tmp_path: Path) -> None:

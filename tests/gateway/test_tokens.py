@@ -47,6 +47,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     ("method", "path", "allowed"),
     [
         ("GET", "/hour", {"read", "operator"}),
+        ("GET", "/task", {"read", "operator"}),
         ("GET", "/metrics", {"read", "operator"}),
         ("HEAD", "/hour", {"read", "operator"}),
         ("GET", "/events", {"read", "operator"}),

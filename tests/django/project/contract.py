@@ -114,6 +114,26 @@ def test_mistakes_raise_the_exceptions_of_the_contract(client):
 
 
 @pytest.mark.parametrize("is_separate", [False, True])
+def test_unique_task_absorbs_equal_calls_and_one_follows_each_commit(is_separate, settings, tmp_path):
+    url = str(tmp_path / "journal.db") if is_separate else DjangoJournal("default").connection_string()
+    if is_separate:
+        settings.TASKS = {"default": {"BACKEND": "palm.django.Backend", "OPTIONS": {"JOURNAL": url}}}
+    index = jobs.echo.using(unique="product-7", run_after=timezone.now() + timedelta(hours=1))
+    first = index.enqueue(7, a=1, b=2)
+    assert index.using(run_after=timezone.now() + timedelta(hours=2)).enqueue(7, b=2, a=1) == first
+    assert index.enqueue(8, a=1, b=2).id != first.id
+    with closing(palm.Client(journal=url)) as client:
+        with transaction.atomic():
+            assert index.enqueue(7, a=1, b=2).id == first.id
+        assert len(client.tasks("waiting")) == 2
+        if is_separate:  # a task in another database cannot be held, so it may end before the commit
+            with transaction.atomic():
+                assert index.enqueue(7, a=1, b=2).id == first.id and client.task(first.id).cancel()
+        assert len(client.tasks("waiting")) == 2
+    assert jobs.events.call(first.id) == [["Backend", "READY", False]]
+
+
+@pytest.mark.parametrize("is_separate", [False, True])
 def test_task_exists_only_if_its_transaction_commits(is_separate, settings, tmp_path):
     url = str(tmp_path / "journal.db") if is_separate else DjangoJournal("default").connection_string()
     if is_separate:
@@ -313,6 +333,14 @@ def test_key_after_and_expires_order_tasks(worker, tmp_path):
     assert finished(expired).errors[0].exception_class is palm.DeadlineExpired
     with pytest.raises(exceptions.TaskResultDoesNotExist):
         jobs.echo.using(after="missing").enqueue()
+
+
+def test_progress_is_shown_while_a_task_runs_and_is_its_checkpoint(worker, client, tmp_path):
+    result = jobs.export.using(key="tenant", limit=2).enqueue(20_000, str(tmp_path / "go"))
+    until(lambda: client.task(result.id).info().progress == {"rows": 20_000})
+    assert client.task(result.id).info().limit == 2
+    (tmp_path / "go").touch()
+    assert finished(result).return_value == {"rows": 20_000}
 
 
 def test_task_that_the_worker_does_not_have_yet_waits(worker, client, monkeypatch):

@@ -127,6 +127,18 @@ def charge(context, errors):
         raise {"connection": ConnectionResetError, "stock": OutOfStock}[errors[context.attempt - 1]]
 
 
+@palm.django.task(retries=1, backoff=0.01)
+def export(rows, path=None):
+    checkpoint = palm.django.get_progress()
+    for row in range(rows):
+        palm.django.set_progress({"rows": row + 1})
+    if path:
+        wait_for(path)
+    if checkpoint is None:
+        raise palm.Retry()
+    return checkpoint
+
+
 @task
 def process():
     logging.getLogger("jobs").warning("logged once", extra={"lock": threading.Lock()})

@@ -1,10 +1,12 @@
 """The backend's options, connections and admin page, which need no worker. `tests/django/test_django.py` runs this."""
 
+import html
 import json
 import random
 from contextlib import closing
-from datetime import UTC, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import product
+from uuid import uuid4
 
 import jobs
 import pytest
@@ -30,6 +32,8 @@ from palm.errors import HandlerFailed, JournalError
 from palm.journal.urls import open_journal
 from palm.tasks.records import encode_error
 from palm.tasks.requests import NewTask, request_for
+from palm.tasks.schedules import Schedules
+from palm.tasks.states import STATES
 
 pytestmark = pytest.mark.django_db
 
@@ -71,6 +75,7 @@ USING = {
     "queue_name": st.just("bulk mail"),
     "run_after": TIMES,
     "key": st.integers(0, 9) | st.uuids(),
+    "unique": st.builds(uuid4),
     "expires": st.integers(600, 9999) | st.just(timedelta(days=1)),
     "after": st.lists(st.just("other")),
 }
@@ -225,16 +230,25 @@ def test_pages_list_exactly_the_tasks_that_match_newest_first():
     rng, model = random.Random(1), []
     for number in range(260):
         server, name = rng.choice(["django", "django-mail", "mail"]), rng.choice(["a.b", "a.b", "a.c"])
-        table().add(request_for(f"{server}.run"), [NewTask(id := str(number), "-", b'{"task": "%s"}' % name.encode())])
+        request = request_for(f"{server}.run", key=(key := rng.choice([None, "7", "7", "k"])))
+        table().add(request, [NewTask(id := str(number), "-", b'{"task": "%s"}' % name.encode())])
         state, due_at = rng.choice([*STATE_OF]), rng.choice([1, 1e12, 1e12])
-        table().journal.execute("UPDATE palm_tasks SET state = ?, due_at = ? WHERE id = ?", [state, due_at, id])
+        values = [state, due_at, 1 if STATES[state].is_final else None, number % 2, id]
+        table().journal.execute(
+            "UPDATE palm_tasks SET state = ?, due_at = ?, finished_at = ?, is_blocked = ? WHERE id = ?", values
+        )
         if server != "mail" and (due_at > 1 or STATE_OF[state] in ("waiting", "running")):
-            model.insert(0, (id, name, STATE_OF[state]))
-    for name, state in product(["", "a.b", "a.c", "\0"], ["", *set(STATE_OF.values()), "other"]):
-        pages = [read_page(table(), name, state)]
+            model.insert(0, (id, name, STATE_OF[state], key))
+    names, states = ["", "a.b", "a.c", "\0"], ["", *set(STATE_OF.values()), "other"]
+    for name, state, search in product(names, states, ["", "7", model[5][0], "\0"]):
+        pages = [read_page(table(), name, state, search=search)]
         while pages[-1].next_before:
-            pages.append(read_page(table(), name, state, pages[-1].next_before))
-        expected = [task for task in model if name in ("", task[1]) and state in ("", task[2])]
+            pages.append(read_page(table(), name, state, pages[-1].next_before, search))
+        expected = [
+            task[:3]
+            for task in model
+            if name in ("", task[1]) and state in ("", task[2]) and search in ("", task[0], task[3])
+        ]
         assert [task[1:4] for page in pages for task in page.tasks] == expected
         assert pages[0].names == ["a.b", "a.c"]
 
@@ -258,6 +272,11 @@ def test_page_reads_few_rows_however_many_do_not_match():
         before = work()
         read_page(table(), name, state, oldest + 10000 - skipped)
         assert 0 < work() - before < 1000, (name, state, skipped)
+    table().journal.execute("UPDATE palm_tasks SET finished_at = 1, key = CASE WHEN id < '2' THEN 'common' ELSE id END")
+    for search in "common", "5", "absent":
+        before = work()
+        assert len(read_page(table(), search=search).tasks) == {"common": 50, "5": 1, "absent": 0}[search]
+        assert 0 < work() - before < 1000, search
 
 
 @pytest.mark.parametrize("granted", [(), ("view",), ("view", "replay"), ("view", "cancel"), ("replay", "cancel")])
@@ -293,6 +312,29 @@ def test_admin_shows_any_stored_text_as_text(admin_client):
     listing = admin_client.get("/admin/palm/task/", {"before": "²", "backend": "default"})
     for page in listing, *(admin_client.get(task["url"]) for task in listing.context["tasks"]):
         assert page.status_code == 200 and "<img src=x" not in page.text and "&lt;img src=x" in page.text
+
+
+def test_list_shows_arguments_progress_due_times_workers_and_schedules(admin_client):
+    running, large = jobs.echo.enqueue(5, note="gift"), jobs.echo.enqueue("x" * 9_000)
+    jobs.echo.using(key="order-5", run_after=datetime(2100, 1, 2, 12, tzinfo=UTC)).enqueue()
+    table().journal.execute(
+        "INSERT INTO palm_dispatchers (id, namespace, server, seen_at, machine) "
+        "VALUES ('d1', 'palm', 'django', 1e10, 'web-3')"
+    )
+    sql = "UPDATE palm_tasks SET state = 'running', dispatcher = 'd1', started_at = 1, progress = ? WHERE id = ?"
+    table().journal.execute(sql, [b'{"rows":400}', running.id])
+    task = NewTask("", "-", b'{"task": "jobs.echo"}')
+    Schedules(table().journal, "palm").put("nightly", "0 3 * * *", "UTC", request_for("django.run"), task, True)
+    texts = [html.unescape(admin_client.get(f"/admin/palm/task/{path}").text) for path in ("", f"{running.id}/change/")]
+    assert all('{"rows": 400}' in text and "web-3 (d1)" in text for text in texts)
+    for expected in '(5, note="gift")', '("xxx', "due 2100-01-02", "<td>1</td>", "nightly", "0 3 * * *":
+        assert expected in texts[0]
+    found = admin_client.get("/admin/palm/task/", {"q": " order-5 "})
+    assert [task["key"] for task in found.context["tasks"]] == ["order-5"] and large.id not in found.text
+
+
+def test_progress_does_nothing_outside_a_task():
+    assert palm.django.set_progress(object()) is None and palm.django.get_progress() is None
 
 
 def test_admin_explains_what_it_cannot_do_and_hides_other_servers(admin_client):
