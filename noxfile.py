@@ -181,7 +181,7 @@ def whole(session: nox.Session) -> None:
     real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
     session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
     tasks = ("tests/tasks/test_model.py", "tests/tasks/test_real_claims.py::test_soak")
-    tasks += ("tests/django/test_django.py::test_model",)
+    tasks += ("tests/tasks/test_model_of_crashes.py", "tests/django/test_django.py::test_model")
     session.run("pytest", *tasks, "--timeout=0", env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 

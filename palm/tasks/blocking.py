@@ -274,6 +274,15 @@ def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int
     return {number: parse_queue(queue).route for number, queue in rows}
 
 
+def past_deadline(tx: TaskTransaction, server: str) -> list[int]:
+    """List waiting tasks whose time to start has passed."""
+    sql = (
+        f"SELECT number FROM palm_tasks WHERE namespace = ? AND server = ? AND {CAN_EXPIRE} AND start_by <= ? "
+        f"ORDER BY start_by LIMIT {MAX_SWEEP_TASKS}"
+    )
+    return first_column(tx.execute(sql, [tx.namespace, server, tx.now]))
+
+
 def expire(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     """Fail those of the tasks that have not started in time. Returns the tasks to settle."""
     sql = f"SELECT number, id, is_watched FROM palm_tasks WHERE {CAN_EXPIRE} AND start_by <= ? AND number {{numbers}}"

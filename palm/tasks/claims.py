@@ -7,7 +7,7 @@ commits can attach it to another run. `holder` stays set for as long as the func
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import Callable, Iterable, Sequence
 
 import msgspec
@@ -26,7 +26,12 @@ Otherwise a task that crashes its process would also interrupt the other tasks i
 attempts. The same threshold is hard-coded in the SQL definition of the index `palm_tasks_suspects`.
 """
 
+SUSPECT_TURN_S = 10.0
+"""How long a suspect keeps the others waiting. It may hang, or be unable to start."""
+
 MAX_CRASHES = 5
+MAX_SHARED_CRASHES = 10
+"""The limit for a task whose dispatcher has died while it ran other tasks too, any of which may be the cause."""
 
 MAX_JOINED_RESULTS_BYTES = 1 << 20
 
@@ -371,7 +376,13 @@ class Claims:
             "WHERE number = ?",
             [(encode_try(tx.now, dispatcher, lost, start), number) for number, _, _, dispatcher, start in rows],
         )
-        tx.fail({number: _dead_letter(id, count, cause) for number, count, id, *_ in rows if count >= MAX_CRASHES})
+        tasks_of = Counter(dispatcher for _, _, _, dispatcher, _ in rows)
+        errors = {}
+        for number, count, id, dispatcher, _ in rows:
+            is_shared = cause == PROCESS_DIED and tasks_of[dispatcher] > 1
+            if count >= (MAX_SHARED_CRASHES if is_shared else MAX_CRASHES):
+                errors[number] = _dead_letter(id, count, cause)
+        tx.fail(errors)
         state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
         tx.update_waiting(state, first_column(rows), where="finished_at IS NULL")
         return len(rows)
@@ -383,17 +394,21 @@ class Claims:
         return tx.update_waiting(changes, numbers)
 
     def release_suspect(self, tx: TaskTransaction) -> None:
-        """Allow one of the tasks that are suspected of causing crashes to run, unless another suspected task is already
-        ready or running.
-        """
+        """Let the oldest suspect run, unless another one has just been let run or started. Paused ones do not count."""
+        is_paused = (
+            "EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = palm_tasks.namespace "
+            "AND (REPLACE(queue, pattern, '') <> queue OR target = name))"
+        )
+        has_turn = "state IN ('ready', 'running') AND (due_at > ? OR started_at > ?)"
         rows = tx.execute(
             f"SELECT state, number FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
-            "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",
-            self._server_key,
+            f"AND finished_at IS NULL AND (state = 'suspect' OR ({has_turn})) AND NOT {is_paused} "
+            "ORDER BY state = 'suspect', number LIMIT 1",
+            [*self._server_key, *[tx.now - SUSPECT_TURN_S] * 2],
         )
         if rows and rows[0][0] == "suspect":
             sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
-            tx.update_waiting("state = 'ready'", first_column(tx.execute(sql, [rows[0][1]])))
+            tx.update_waiting("state = 'ready', due_at = ?", first_column(tx.execute(sql, [rows[0][1]])), tx.now)
 
 
 def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:

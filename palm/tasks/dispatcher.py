@@ -25,6 +25,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices, timers
 from palm.tasks.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.django_tasks import DjangoTasks
+from palm.tasks.last_chance import LastChance
 from palm.tasks.local_runner import LocalRunner, Offer
 from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, fate_unknown_error
 from palm.tasks.progress import ProgressReports
@@ -87,6 +88,7 @@ class Dispatcher:
         self._django = None if project is None else DjangoTasks(project, instance, self._claims, self._signal.set)
         self._declared = ""
         self._lanes = ReadyLanes(self._claims, self._django)
+        self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
         self._notices: deque[str] = deque()
         self._is_draining = False
@@ -248,6 +250,7 @@ class Dispatcher:
                 if self._lanes.pending.keys() - lanes:
                     self._signal.set()  # to plan the lanes that the transaction has found
                 here = [lane for lane in self._lanes.pending if self._runs_here(lane, plans)]
+                here = [lane for lane in here if self._last_chance.allows(lane, self._held)]
                 wanted = {lane: self._roster.works_elsewhere(lane) for lane in here}
             return to_settle, bool(remote) or self._has_helpers
         finally:
@@ -340,13 +343,19 @@ class Dispatcher:
     def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> list[Claim]:
         counts = Counter[Lane]()
         for offer in offers:
-            counts[offer.lane] += offer.tasks
+            if self._last_chance.allows(offer.lane, self._held):
+                counts[offer.lane] += offer.tasks
         claimed = []
         for lane, count in counts.items():
             if lane in self._lanes.pending:
                 is_failing = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
                 claimed += self._lanes.claim(tx, lane, count, leaves_retries=is_failing)
-        return claimed
+        return self._last_chance.vet(tx, claimed, self._held) if counts else []
+
+    def _runs_in_process(self, lane: Lane) -> bool:
+        children = self._instance.invoker.children
+        has_child = options_of(self._instance.functions[lane.target.function]).process
+        return not has_child or (children is not None and children.is_in_process)
 
     def _pass_on(self, tx: TaskTransaction, lane: Lane, plan: Plan | None) -> list[Claim]:
         """Move the lane's tasks to the server that should have them, or claim some to send through the client."""
@@ -385,7 +394,7 @@ class Dispatcher:
         if self._must_expire or self._check_from is not None:
             with self._transaction() as tx:
                 found = [] if self._check_from is None else blocking.unchecked(tx, self._check_from)
-                late = timers.past_deadline(tx, self._server) if self._must_expire or found else []
+                late = blocking.past_deadline(tx, self._server) if self._must_expire or found else []
                 numbers = {*numbers, *found, *blocking.expire(tx, late)}
         blocking.settle(self._transaction, numbers)
         self._check_from = found[-1] + 1 if len(found) == MAX_SWEEP_TASKS else None
@@ -473,7 +482,7 @@ class Dispatcher:
                 self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
         self._scan(tx)
         self._check_from = min(blocking.unchecked(tx, 0), default=None)
-        self._must_expire = bool(timers.past_deadline(tx, server))
+        self._must_expire = bool(blocking.past_deadline(tx, server))
         self._must_delete = bool(timers.past_keep(tx, server, 1))
 
     def _scan(self, tx: TaskTransaction) -> None:

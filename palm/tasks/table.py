@@ -13,9 +13,17 @@ from typing import Any, Collection, NamedTuple, Sequence
 import msgspec
 
 from palm.core.route import Route
-from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
+from palm.errors import (
+    BadRequest,
+    HandlerFailed,
+    JobCancelled,
+    JournalError,
+    NoSuchTask,
+    PalmError,
+    format_exception_line,
+)
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Journal, Row, Transaction, confirmed_reads
+from palm.ports.journal import Journal, Row, Transaction, confirmed_reads, journal_timeout
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks import blocking
 from palm.tasks.insertion import Insertion
@@ -36,6 +44,7 @@ from palm.tasks.records import (
     route_pattern,
 )
 from palm.tasks.requests import FOREVER_S, NewTask, Request
+from palm.tasks.roster import HEARTBEAT_TIMEOUT_S
 from palm.tasks.startable import startable_tasks
 from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, is_deleted, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
@@ -46,6 +55,9 @@ DISPATCHER_TIMEOUT_S = 10.0
 
 MAX_GROUPED_TASKS = 10_000
 """How many of the latest failed tasks are grouped by their errors."""
+
+CATCH_UP_TIMEOUT_S = 3.0
+"""How long a count may spend on the work of missing dispatchers. The next count continues it."""
 
 MAX_HOLDERS = 50
 MAX_NAMED_HOLDERS = 3
@@ -415,6 +427,7 @@ class TaskTable:
         """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
         each task.
         """
+        self._catch_up()
         with self.journal.transaction(read_only=True) as tx:
             dispatchers, counts = self._dispatchers(tx), self._count(tx, "server", "TRUE")
         servers = sorted({*dispatchers, *(server for (server,) in counts)})
@@ -422,11 +435,30 @@ class TaskTable:
 
     def backlogs_by_name(self) -> list[tuple[str, Backlog]]:
         """Count Django's tasks for each dotted name and server."""
+        self._catch_up()
         with self.journal.transaction(read_only=True) as tx:
             dispatchers, counts = self._dispatchers(tx), self._count(tx, "server, name", IS_DJANGO)
         return sorted(
             (name, Backlog(server, dispatchers[server], **found)) for (server, name), found in counts.items() if name
         )
+
+    def _catch_up(self) -> None:
+        """Expire and unblock the tasks of servers that have no dispatcher to do that, if this process may write."""
+        until, first = time.monotonic() + CATCH_UP_TIMEOUT_S, 0
+        with suppress(JournalError), journal_timeout(CATCH_UP_TIMEOUT_S):
+            while time.monotonic() < until:
+                with self.journal.transaction(read_only=True) as raw:
+                    tx, dispatchers = TaskTransaction(raw, self.journal.dialect, self.namespace), self._dispatchers(raw)
+                    servers = [server for server in self._servers(raw) if not dispatchers[server]]
+                    late = [number for server in servers for number in blocking.past_deadline(tx, server)]
+                    unchecked = blocking.unchecked(tx, first) if servers else []
+                if late:
+                    with self._transaction() as tx:
+                        unchecked += blocking.expire(tx, late)
+                self._settle(unchecked)
+                if max(len(late), len(unchecked)) < MAX_SWEEP_TASKS:
+                    return
+                first = first if late else unchecked[-1] + 1
 
     def _count(self, tx: Transaction, columns: str, where: str) -> dict[Row, Counter[str]]:
         """Return the counts of `Backlog` for each value of the columns."""
@@ -450,6 +482,15 @@ class TaskTable:
                 [self.namespace, server, time.time(), time.time() - DISPATCHER_TIMEOUT_S],
             ):
                 groups[tuple(group)].update(waiting=count, delayed=-count)
+        running = {server for (server, *_), counts in groups.items() if counts["running"]}
+        for server in sorted(running - self._dispatchers(tx).keys()) if running else ():
+            for *group, count in tx.execute(  # the next dispatcher takes these over
+                f"SELECT {columns}, COUNT(*) FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'running' "
+                f"AND {where} AND dispatcher NOT IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
+                f"GROUP BY {columns}",
+                [self.namespace, server, time.time() - HEARTBEAT_TIMEOUT_S],
+            ):
+                groups[tuple(group)].update(waiting=count, running=-count)
         return groups
 
     def holders(self, key: str | None = None) -> list[Holder]:

@@ -5,7 +5,6 @@ The column `due_at` is the time at which a delayed task becomes ready, or at whi
 
 from __future__ import annotations
 
-from palm.tasks.blocking import CAN_EXPIRE
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
@@ -40,12 +39,6 @@ def start_due(tx: TaskTransaction, server: str, since: float, declared: str) -> 
     )
     tx.update_waiting("state = 'ready'", first_column(rows))
     return rows[-1][1] if rows else since
-
-
-def past_deadline(tx: TaskTransaction, server: str) -> list[int]:
-    """List waiting tasks whose time to start has passed."""
-    sql = f"SELECT number {_OF_SERVER} AND {CAN_EXPIRE} AND start_by <= ? ORDER BY start_by LIMIT {MAX_SWEEP_TASKS}"
-    return first_column(tx.execute(sql, [tx.namespace, server, tx.now]))
 
 
 def past_keep(tx: TaskTransaction, server: str, limit: int) -> list[int]:

@@ -10,7 +10,6 @@ from types import ModuleType
 import django
 import pytest
 from django.conf import settings as django_settings
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
@@ -19,7 +18,7 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.processes import children
 from palm.testing import Simulation
 from tests.support.rare_states import reach
-from tests.tasks.fates import RATE, Fates, Wish
+from tests.tasks.fates import RATE, Fates, Wish, run_model
 from tests.tasks.test_model import PICK, SECONDS, Observed
 from tests.tasks.workload import TIMEOUT_S
 
@@ -143,11 +142,8 @@ class DjangoTasks(Fates):
         self.sim.run(1)
         self.deploy(0.5)
 
-    @rule(key=st.sampled_from([None, "j"]), after=st.lists(PICK, max_size=1), expires=st.sampled_from([1, 600]))
-    def enqueue_without_workers(self, key, after, expires: float) -> None:
-        self.count_without_workers(
-            lambda: self.enqueue_task("quick", "plain", 0, key=key, after=after, expires=expires)
-        )
+    def enqueue_quick(self, **options: object) -> None:
+        self.enqueue_task("quick", "plain", 0, **options)
 
     @rule(function=st.sampled_from(["plain", "timed"]))
     def pause_name(self, function: str) -> None:
@@ -175,22 +171,10 @@ class DjangoTasks(Fates):
             self.watch(30)
         self.is_deployed = True
         super().heal_and_check()
-        self.watch(0)
 
 
-TestDjangoTasks = DjangoTasks.TestCase
-TestDjangoTasks.settings = settings(
-    max_examples=300 if os.environ.get("PALM_ALL_EXAMPLES") else 12,
-    stateful_step_count=12,
-    suppress_health_check=list(HealthCheck),
-    deadline=None,
-    derandomize=not os.environ.get("PALM_ALL_EXAMPLES"),
+@pytest.mark.reaches(
+    "an import crashes", "a task is dead-lettered", "a rate spans two processes", "a task waits without a dispatcher"
 )
-TestDjangoTasks.pytestmark = [
-    pytest.mark.reaches(
-        "an import crashes",
-        "a task is dead-lettered",
-        "a rate spans two processes",
-        "a task waits without a dispatcher",
-    )
-]
+def test_django_worker_keeps_the_invariants() -> None:
+    run_model(DjangoTasks, examples_in_ci=9)

@@ -5,21 +5,23 @@ One task never decides another's fate, each option keeps its meaning, and the co
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import combinations, pairwise
 
+from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RULE_MARKER, rule
+from hypothesis.stateful import RULE_MARKER, rule, run_state_machine_as_test
 
 import palm
 from palm.errors import JournalError, NoSuchTask
 from palm.tasks.table import TaskTable
 from tests.support.rare_states import reach
-from tests.tasks.invariants import LEASE_S, RECOVERY_S, Order, Sample
+from tests.tasks.invariants import LEASE_S, RECOVERY_S, Fault, Order, Sample
 from tests.tasks.steps import on_table
-from tests.tasks.test_model import DRAIN_S, OUTAGE, Tasks
+from tests.tasks.test_model import DRAIN_S, OUTAGE, PICK, Tasks
 from tests.tasks.workload import TIMEOUT_S
 
 RATE, INTERVAL_S = "4/min", 15
@@ -47,16 +49,21 @@ class Wish:
 
 
 class Fates(Tasks):
-    """A subclass starts `workers`, and implements `send`."""
+    """A subclass starts `workers`, and implements `send` and `enqueue_quick`."""
 
     workers: list[str]
 
     def __init__(self) -> None:
         super().__init__()
         self.wishes: dict[str, Wish] = {}
+        self.crashes: list[Fault] = []
+        """The faults that a task has caused. They excuse no other task's failure."""
         self.paused_until: dict[str, float] = {}
 
     def send(self, name: str, wish: Wish, order: dict, **options: object) -> None:
+        raise NotImplementedError
+
+    def enqueue_quick(self, **options: object) -> None:
         raise NotImplementedError
 
     def add(self, wish: Wish, route: str, key: str | None = None, parents: tuple[str, ...] = ()) -> None:
@@ -99,15 +106,18 @@ class Fates(Tasks):
             super().drain(worker)
             self.sim.run(gap_s)
 
-    def count_without_workers(self, enqueue) -> None:
-        """Stop all workers, call `enqueue`, and check the counts."""
+    @rule(key=st.sampled_from([None, "j"]), after=st.lists(PICK, max_size=1), expires=st.sampled_from([1, 600]))
+    def enqueue_without_workers(self, key: str | None, after: list[int], expires: float) -> None:
         self.note("drain", None, DRAIN_S + 45)
         for worker in self.workers:
             self.sim.cluster.drain(self.sim.instance(worker), lambda: None)
         self.sim.run(DRAIN_S + 5)
-        enqueue()
+        self.enqueue_quick(key=key, after=after, expires=expires)
         self.sim.run(3)
         self.check_counts()
+        self.restart_stopped_workers()
+
+    def restart_stopped_workers(self) -> None:
         for worker in self.workers:
             if not self.sim.instance(worker).is_up:
                 self.sim.cluster.start(self.sim.instance(worker))
@@ -122,7 +132,7 @@ class Fates(Tasks):
             if before != self.sample().tasks or self.query("SELECT 1 FROM palm_tasks WHERE holder IS NOT NULL"):
                 return
             unfinished = [name for name in self.wishes if name in before and before[name].finished_at is None]
-            if any(self.history.operations[name] for name in self.wishes):
+            if any(self.history._replayed(name, 0, self.now) for name in unfinished):
                 return  # a replay changes whose turn it is
             expected, keys = Counter[str](), set()
             for name in unfinished:
@@ -151,6 +161,7 @@ class Fates(Tasks):
     def check_fate(self, info: palm.TaskInfo, wish: Wish) -> None:
         """A task fails only for what it does itself, or for what happens to its worker."""
         faults = [fault for fault in self.history.faults if fault.kind != "registry" and fault.end >= wish.at]
+        faults = [fault for fault in faults if fault not in self.crashes]
         if isinstance(info.error, palm.DeadLettered):
             reach("a task is dead-lettered")
             assert wish.crashes or wish.is_broken or len(faults) >= 4, f"dead-lettered for another's crashes: {info}"
@@ -200,10 +211,22 @@ class Fates(Tasks):
             is_excused |= self.history._had("freeze", None, first.start - LEASE_S, first.start)
             assert second.start - first.start >= INTERVAL_S - LEASE_S or is_excused, f"over the rate: {second}"
 
+    def heal_and_check(self) -> None:
+        super().heal_and_check()
+        self.watch(0)
+        self.enqueue_without_workers("last", [], 600)
+
     def is_ordinary(self, wish: Wish, since: float) -> bool:
         """Whether nothing of its own has kept a task from starting since that time."""
         was_paused = wish.target in self.paused or self.paused_until.get(wish.target, 0) >= since
         return not (was_paused or wish.is_broken or wish.function == "limited")
+
+
+def run_model(machine: type[Fates], examples_in_ci: int) -> None:
+    is_long = bool(os.environ.get("PALM_ALL_EXAMPLES"))
+    options = {"stateful_step_count": 10, "suppress_health_check": list(HealthCheck), "deadline": None}
+    examples = 300 if is_long else examples_in_ci
+    run_state_machine_as_test(machine, settings=settings(max_examples=examples, derandomize=not is_long, **options))
 
 
 # The other rules of `Tasks` name its own servers.

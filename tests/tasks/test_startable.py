@@ -12,9 +12,11 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from palm import Client
+from palm import Client, RegisteredServer
 from palm.journal.urls import open_journal
-from palm.tasks.table import TaskTable
+from palm.tasks.table import Backlog, TaskTable
+from palm.testing import simulate
+from tests.tasks.steps import on_table
 
 TASKS = st.tuples(
     st.sampled_from(["a.run", "b.run"]),
@@ -47,7 +49,9 @@ def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request
                 [(time.time() + 3600, table.namespace, str(id)) for id, task in enumerate(tasks) if task[-1]],
             )
             rows = tx.execute("SELECT number FROM palm_tasks WHERE namespace = ?", [table.namespace])
-        before = table.backlogs()
+        with journal.transaction(read_only=True) as tx:  # as for a role that may not write
+            counts = table._count(tx, "server", "TRUE")
+        before = [Backlog(server, **found) for (server,), found in sorted(counts.items())]
         table._settle([number for (number,) in rows])
         with journal.transaction() as tx:  # with a dispatcher, only unblocked tasks count
             tx.executemany(
@@ -69,6 +73,7 @@ def test_task_counts_if_its_key_has_a_spare_slot(limit: int, waiting: int, postg
             client.enqueue(route, key="k", limit=limit)
         with journal.transaction() as tx:
             tx.execute("UPDATE palm_tasks SET is_blocked = 0, state = 'running', started_at = 1 WHERE server = 'a'")
+            tx.execute("INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES ('a', 'palm', 'a', 1e12)")
         assert [one.waiting for one in TaskTable(journal, "palm").backlogs()] == [0, waiting]
 
 
@@ -79,3 +84,21 @@ def test_django_task_counts_under_its_name(tmp_path: Path) -> None:
             tx.execute("UPDATE palm_tasks SET name = 'shop.send'")
         [(name, backlog)] = TaskTable(journal, "palm").backlogs_by_name()
     assert (name, backlog.waiting, backlog.delayed) == ("shop.send", 1, 1)
+
+
+class Steps(RegisteredServer):
+    def hold(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+def test_counts_follow_limits_deadlines_and_dead_workers_without_a_dispatcher() -> None:
+    with simulate(Steps, name="steps", seed=1) as sim:
+        client = sim.client()
+        client.enqueue("steps.hold", 600)
+        sim.run(5)
+        sim.crash("steps[0]")
+        client.enqueue_many("steps.hold", [1] * 5, key="tenant", limit=3)
+        client.enqueue("steps.hold", 1, key="other", expires=1)
+        client.enqueue("steps.hold", 1, key="other")
+        sim.run(31)
+        assert on_table(client, TaskTable.backlogs) == [Backlog("steps", waiting=1 + 3 + 1, delayed=2, failed=1)]
