@@ -143,17 +143,53 @@ class FoldInChildren(RunningFold):
             if position in values:
                 values[position][key] = value
 
-        sequences = self.effect.batch.sequences
-        position_of = {int(sequences[self.order[position]]): position for position in values}
+        if crashed := (yield from self._fold_tree(values, tolerates_crashes=False)):
+            for positions, key in crashed:
+                yield from self._isolate_poison(values, positions, key)
+            yield from self._fold_tree(values, tolerates_crashes=True)
+
+    def _fold_tree(
+        self, values: dict[int, dict[Key, bytes]], *, tolerates_crashes: bool
+    ) -> Generator[Calls, list[Any], list[tuple[list[int], Key]]]:
+        """Combine the messages that have no outcome into `_partials`. If crashes are tolerated, they fail their keys.
+        Return the keys whose calls kept crashing, each with the positions of its partial result's messages.
+        """
+        sequences, crashes = self.effect.batch.sequences, set[tuple[int, Key]]()
+        position_of = {int(sequences[self.order[at]]): at for at in values if self._item_outcomes[at] is None}
+
+        def failed(sequence: int, key: Key, reason: Any) -> bytes:
+            if isinstance(reason, Lost) and not tolerates_crashes:
+                crashes.add((sequence, key))
+                return b""
+            return self._key_failed(position_of[sequence], key, reason)
+
         tree = TreeFold(
             [(sequence, values[position]) for sequence, position in position_of.items()],
             every=self._reducing.every,
             limit_bytes=self._partial_bytes,
-            failed=lambda sequence, key, reason: self._key_failed(position_of[sequence], key, reason),
+            failed=failed,
         )
         while rows := tree.rows():
             tree.record_results((yield from self._fold_rows(rows)))
         self._partials = tree.partials
+        crashed = []
+        for partial in self._partials if crashes else ():
+            span = range(partial.first, partial.first + partial.count)
+            keys = [key for key in partial.failed if any((sequence, key) in crashes for sequence in span)]
+            crashed += [([position_of[sequence] for sequence in span], key) for key in keys]
+        return crashed
+
+    def _isolate_poison(self, values: dict[int, dict[Key, bytes]], positions: list[int], key: Key) -> Steps:
+        """Add a key's values one at a time, and give up on each message whose value makes the function crash."""
+        first, *others = [position for position in positions if key in values[position]]
+        total = values[first][key]
+        for position in others:
+            if self._item_outcomes[position] is None:
+                [result] = yield from self._fold_rows([(total, values[position][key])])
+                if isinstance(result, Lost):
+                    self._item_outcomes[position] = result
+                elif isinstance(result, bytes):
+                    total = result
 
     def _key_failed(self, position: int, key: Key, reason: Any) -> bytes:
         return self._fail_key(self.order[position], key, reason.evidence if isinstance(reason, Lost) else reason)
