@@ -29,9 +29,9 @@ export class PartFailed {
 
 /** Makes one call of a function, and resolves to an encoded Ended with an outcome for each message. */
 export async function callFunction(definition, call) {
-  const { payloads, messages } = call;
+  const { payloads, messages, details, work } = call;
   const outcomes = new Writer();
-  if (messages.every((message) => message.leftMs < 0)) {
+  if (details.every(({ deadlineAt }) => deadlineAt !== undefined && deadlineAt < performance.now())) {
     messages.forEach(() => writeOutcome(outcomes, EXPIRED, EMPTY));
     return outcomes.data();
   }
@@ -52,6 +52,13 @@ export async function callFunction(definition, call) {
       writeOutcome(outcomes, FAILED, encodeFailure(error, definition, call.worker.settings));
     }
   }
+  return work.hasSeenRequest ? encodeStopped(messages) : outcomes.data();
+}
+
+/** Encodes the outcomes of a call whose results may be partial. See Cancel in protos/worker.proto. */
+function encodeStopped(messages) {
+  const outcomes = new Writer();
+  messages.forEach(() => writeOutcome(outcomes, FAILED, new Writer().text(1, "palm.Stopped").data()));
   return outcomes.data();
 }
 

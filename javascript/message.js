@@ -27,7 +27,7 @@ export class Message {
     this.stage = job.stage;
     this.attempt = details.attempt;
     this.tries = details.tries;
-    this.leftMs = deadlineAt === undefined ? undefined : deadlineAt - performance.now();
+    this.leftMs = deadlineAt === undefined ? undefined : deadlineAt - job.overtimeMs - performance.now();
     this.trace = job.trace;
     this.session = job.session;
     this.headers = job.headers;

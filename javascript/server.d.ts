@@ -176,6 +176,11 @@ export interface FunctionOptions {
    * `message.signal` aborted. This cannot be combined with `concurrency`.
    */
   concurrentCalls?: number;
+  /**
+   * What happens to nested calls when the caller leaves. By default they run to their end, but those in progress have
+   * their `message.signal` aborted. With true, they are cancelled and throw `JobCancelled`. With false, they are not told.
+   */
+  cancellable?: boolean;
   /** Whether the function may return nothing. A caller's `call` then returns None, null or undefined instead of failing. */
   optionalResult?: boolean;
   /** The servers and clients that may call the function in a secure cluster. By default, all members may. */

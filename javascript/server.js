@@ -42,6 +42,9 @@ function checkFunction([name, definition]) {
   if (definition.rate !== undefined && typeof definition.rate !== "string") {
     throw new TypeError(`cannot serve ${name}: rate is ${definition.rate}; it must be a string such as "50/s"`);
   }
+  if (definition.cancellable !== undefined && typeof definition.cancellable !== "boolean") {
+    throw new TypeError(`cannot serve ${name}: cancellable is ${definition.cancellable}; it must be true or false`);
+  }
   if (concurrentCalls && concurrency > 1) {
     throw new TypeError(`cannot serve ${name}: it has both concurrentCalls and concurrency; set only one of them`);
   }
@@ -56,6 +59,9 @@ function encodeOffers(serverName, functions, options) {
     encoded.number(6, definition.concurrentCalls ?? definition.concurrency).number(7, definition.batch);
     encoded.flag(9, definition.concurrentCalls).flag(10, definition.optionalResult);
     encoded.microseconds(11, definition.maxBackoffMs).text(12, definition.rate);
+    if (definition.cancellable !== undefined) {
+      encoded.entry(13, Number(definition.cancellable));
+    }
     if (definition.callers) {
       encoded.bytes(8, new Writer().texts(1, definition.callers).data());
     }

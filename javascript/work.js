@@ -12,6 +12,8 @@ export class Work {
   number = 0;
   isConcurrent = false;
   #controller;
+  #isCancelled = false;
+  #isRequested = false;
   #payloads = [];
   #sequences = [];
   #jobSizes = [];
@@ -49,15 +51,36 @@ export class Work {
 
   /** The signal that is aborted when the results are no longer needed. It is created lazily, because that is slow. */
   get signal() {
-    return (this.#controller ??= new AbortController()).signal;
+    this.#controller ??= new AbortController();
+    this.#abortIfTold();
+    return this.#controller.signal;
+  }
+
+  /** Whether the caller has asked the function to stop, and the function has taken the signal that says so. */
+  get hasSeenRequest() {
+    return this.#isRequested && this.#controller !== undefined;
+  }
+
+  requestStop() {
+    this.#isRequested = true;
+    this.#abortIfTold();
   }
 
   cancel() {
-    (this.#controller ??= new AbortController()).abort(new PalmError("JobCancelled", "the results are no longer needed", false));
+    this.#isCancelled = true;
+    this.#abortIfTold();
   }
 
   throwIfCancelled() {
-    this.#controller?.signal.throwIfAborted();
+    if (this.#isCancelled) {
+      this.signal.throwIfAborted();
+    }
+  }
+
+  #abortIfTold() {
+    if (this.#isCancelled || this.#isRequested) {
+      this.#controller?.abort(new PalmError("JobCancelled", "the results are no longer needed", false));
+    }
   }
 
   /** Returns the payloads of the next call, and the details of each of its messages. */
@@ -109,7 +132,7 @@ function decodePartFailed(data) {
 }
 
 function decodeJob(data) {
-  const job = { client: "", number: 0, trace: new Uint8Array(), session: "", stage: 0, isStreamed: false, caller: "", id: "" };
+  const job = { client: "", number: 0, trace: new Uint8Array(), session: "", stage: 0, isStreamed: false, caller: "", id: "", overtimeMs: 0 };
   const texts = [];
   for (const [field, value] of read(data)) {
     if (field === 1) job.client = text(value);
@@ -124,6 +147,7 @@ function decodeJob(data) {
     else if (field === 10) job.idOffset = value % 2 ? -(value + 1) / 2 : value / 2; // zigzag encoding
     else if (field === 11) job.task = value;
     else if (field === 12) job.progress = value;
+    else if (field === 13) job.overtimeMs = value * 1000;
   }
   const pairs = texts.flatMap((name, i) => (i % 2 ? [] : [[name, texts[i + 1]]]));
   job.headers = pairs.length ? Object.freeze(Object.fromEntries(pairs)) : NO_HEADERS;

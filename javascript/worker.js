@@ -97,8 +97,13 @@ export class WorkerProcess {
       else if (field === WORK) this.#run(new Work(value));
       else if (field === END) this.#shutDown();
       else if (field === ANSWER) this.requests.onAnswer(value);
-      else if (field === CANCEL) this.#unfinished.get(new Map(read(value)).get(1))?.cancel();
+      else if (field === CANCEL) this.#onCancel(new Map(read(value)));
     }
+  }
+
+  #onCancel(fields) {
+    this.#unfinished.get(fields.get(1))?.cancel();
+    this.#unfinished.get(fields.get(3))?.requestStop();
   }
 
   #onSettings(data) {
@@ -164,7 +169,7 @@ export class WorkerProcess {
   #callNext(work) {
     const { payloads, details } = work.nextCall();
     const messages = details.map((detail) => new Message(this, work, detail));
-    const call = { worker: this, work, kind: this.#options.kind, payloads, messages, first: details[0] };
+    const call = { worker: this, work, kind: this.#options.kind, payloads, messages, details, first: details[0] };
     return callFunction(this.#functions[work.function], call);
   }
 

@@ -97,6 +97,13 @@ class Abandon(Struct):
     """
 
 
+class RequestStop(Struct):
+    """Tell the functions of these messages that they may stop, including those that have yet to start."""
+
+    job: JobId
+    sequences: tuple[int, ...]
+
+
 class WatchClient(Struct):
     """Watch a disconnected client's registry record, and report `ClientGone` when it disappears."""
 
@@ -278,6 +285,7 @@ Effect = (
     | Invoke
     | Withdraw
     | Abandon
+    | RequestStop
     | WatchClient
     | Drained
     | DrainAndExit

@@ -23,7 +23,8 @@ from palm.messaging.jobs.job import Job, runner_of
 from palm.messaging.jobs.runner import FeedFactory, JobRunner, MessageMetadata
 from palm.messaging.middleware import ClientMiddleware, JobScope
 from palm.messaging.missing_servers import MissingServerReporter
-from palm.messaging.options import Errors, Origin, check_count, check_priority, check_seconds, check_trace
+from palm.messaging.options import Errors, check_count, check_priority, check_seconds, check_trace
+from palm.messaging.origin import Origin
 from palm.messaging.steps import Steps, Value, Wake, client_closed_error, run_steps
 from palm.messaging.stopwatch import POLL_INTERVAL_S
 from palm.ports.journal import Journal

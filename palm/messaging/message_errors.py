@@ -6,7 +6,7 @@ from typing import Any, Mapping, Sequence
 
 from palm import errors
 from palm.core.client.side_effects import NeverStarted, Repeated
-from palm.core.message import DeadLetterPayload, Failure, Payload, Status
+from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, Status
 from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText
 from palm.errors import (
@@ -53,6 +53,8 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
 def _error_of_failure(payload: Failure | bytes, route: Route) -> PalmError:
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
     error: PalmError
+    if failure.kind == STOPPED:
+        return with_definite(JobCancelled(failure.text), False)
     if failure.reason == "NO_FUNCTION":
         error = NoSuchFunction(failure.text)
     elif failure.reason == "BAD_REQUEST":

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from palm.core.limits import MAX_PRIORITY
 from palm.errors import BadRequest
+from palm.messaging.origin import Origin
 
 MAX_LISTED = 1_000_000
 """The largest `limit` that `tasks` accepts."""
@@ -49,21 +50,6 @@ class CallOptions(TypedDict, total=False):
     trace: bytes
     priority: int
     headers: Mapping[str, str] | None
-
-
-CANCELLATION_POLL_S = 0.05
-"""How often a blocking nested call checks whether its function's message has been cancelled."""
-
-
-class Origin(Struct):
-    """The server function that makes a nested call.
-
-    `is_cancelled` is set if the call must end when it returns True. It is polled, because the function may run in a
-    child process or in another language.
-    """
-
-    function: str
-    is_cancelled: Callable[[], bool] | None
 
 
 class CallSpec(Struct, frozen=True):

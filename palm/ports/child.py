@@ -7,6 +7,7 @@ with simulated ones. All calls, in both directions, are made on the parent's eve
 
 from __future__ import annotations
 
+from enum import IntEnum
 from logging import LogRecord
 from typing import Any, Callable, NamedTuple, Protocol, Sequence
 
@@ -73,7 +74,9 @@ class Parent(Protocol):
         ...
 
     def on_cleanup(self, header: Header, sequence: int) -> None:
-        """Called when the function has seen that this message is cancelled, and may be cleaning up."""
+        """Called when the function has seen that this message is cancelled, and may be cleaning up. Called again
+        while it waits for a nested call.
+        """
         ...
 
     def on_logged(self, record: LogRecord) -> None:
@@ -105,10 +108,20 @@ ProgressCallback = Callable[[bytes, int, bytes], None]
 CallEnded = Callable[[Sequence[Any], int], None]
 """Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""
 
-CancelCall = Callable[[bool], None]
-"""A function that notifies a concurrent call of its cancellation. If the argument is True, the call's thread is also
-interrupted.
-"""
+
+class Notice(IntEnum):
+    """What a call in a child process has been told. Each notice includes the weaker ones."""
+
+    NONE = 0
+    REQUEST = 1
+    """The caller has asked the function to stop, but is still waiting for it."""
+    CANCEL = 2
+    INTERRUPT = 3
+    """The thread of a concurrent call is interrupted too."""
+
+
+CancelCall = Callable[[Notice], None]
+"""A function that notifies a concurrent call."""
 
 
 class Child(Protocol):
@@ -143,8 +156,8 @@ class Child(Protocol):
         """
         ...
 
-    def cancel(self) -> None:
-        """Notify the running call that it has been cancelled."""
+    def cancel(self, notice: Notice) -> None:
+        """Notify the running call. Repeating a notice has no effect."""
         ...
 
     def kill(self) -> None:

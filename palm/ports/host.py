@@ -54,8 +54,8 @@ class Signal(Protocol):
 
 
 class CancelItems(Protocol):
-    def __call__(self, only: Callable[[int], bool] | None = None) -> None:
-        """Cancel the coroutines of all items, or of those for whose index `only` returns True.
+    def __call__(self, only: Callable[[int, Any], bool] | None = None) -> None:
+        """Cancel the coroutines of all items, or of those for whose index and asyncio task `only` returns True.
 
         No coroutine takes a step between the call of `only` and the cancellation. With `only`, a coroutine that is
         already being cancelled is left to clean up.

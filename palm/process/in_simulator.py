@@ -17,7 +17,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch
 from palm.errors import PalmError
 from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
-from palm.ports.child import ChildMessages
+from palm.ports.child import ChildMessages, Notice
 from palm.process.palm_command import environment
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
@@ -165,8 +165,7 @@ def _run_until_finished(
                 host.block(STALL_BACKOFF.delay_ns(stalls := stalls + 1))
             case FunctionRequest() as request:
                 reply = _answer_request(server, request)
-                if all(work.invocation and work.invocation.is_cancelled(work.index) for work in _works()):
-                    _outside_sandbox(lambda: process.cancel(call))
+                _outside_sandbox(functools.partial(process.cancel, call, _notice()))
                 _outside_sandbox(functools.partial(process.answer, request, reply))
             case Logged() as line:
                 if line.mark:
@@ -181,7 +180,7 @@ def _run_until_finished(
                     yield early.result
                 except GeneratorExit:  # the call must still end before the process can make another
                     is_closed = True
-                    _outside_sandbox(lambda: process.cancel(call))
+                    _outside_sandbox(lambda: process.cancel(call, Notice.CANCEL))
             case list() if is_closed:
                 return None
             case list() as outcomes if is_batch:
@@ -191,6 +190,15 @@ def _run_until_finished(
                 return None
             case list([outcome]):
                 return _result(outcome)
+
+
+def _notice() -> Notice:
+    """Return what the current function call must be told about its cancellation."""
+    work = CURRENT.get()
+    assert work is not None and work.invocation is not None, "a message is being handled"
+    if work.is_cancelled():
+        return Notice.CANCEL
+    return Notice.REQUEST if work.invocation.is_requested(work.index) else Notice.NONE
 
 
 def _works() -> Sequence[Work]:

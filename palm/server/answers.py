@@ -25,7 +25,7 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
     request. Return the encoded reply.
     """
     try:
-        if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
+        if (work := CURRENT.get()) is not None and work.time_left()[0] == 0:
             text = f"{request.key} was not requested: the deadline of the current message has passed"
             raise with_definite(DeadlineExpired(text), True)
         if request.op == RequestKind.CALL:

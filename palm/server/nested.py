@@ -1,7 +1,7 @@
 """Calls, tasks and store operations made from inside a server function.
 
 Each server process has one client for these requests, created on first use. A call inherits the headers, trace id,
-priority and remaining deadline of the message being processed, and ends if that message is cancelled meanwhile.
+priority and remaining deadline of the message being processed, and is told if that message is cancelled meanwhile.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from palm.client.client import Client
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, Stage, parse_route
-from palm.errors import BadRequest, DeadlineExpired, with_definite
+from palm.errors import BadRequest, DeadlineExpired, JobCancelled, with_definite
 from palm.messaging.core import ClientCore
 from palm.messaging.middleware import Headers
-from palm.messaging.options import Origin
+from palm.messaging.origin import Origin
 from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
+from palm.server.cancellation import ORIGIN, BlockingWait, cancellable_of, request_if_awaited
 from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
@@ -41,7 +42,7 @@ class Nested:
 
     def __init__(self, context: ProcessContext) -> None:
         self.core = new_core(context, "handlers")
-        self.core.find_origin = _find_origin
+        self.core.find_origin = ORIGIN.get
         self.core.call = LocalReads(context, self.core.call).call
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
@@ -97,39 +98,27 @@ def _current_coroutine() -> Work | None:
     return work if work is not None and work.awaits and asyncio._get_running_loop() is not None else None
 
 
-def _find_origin() -> Origin | None:
-    """Describe the function that is making a call.
-
-    A coroutine's call does not watch the message: the coroutine's task is cancelled instead, so that `asyncio.shield`
-    and background tasks work as usual. Nor does a call that starts after the cancellation, which is clean-up.
-    """
-    if (work := CURRENT.get()) is None:
-        return None
-    function, invocation = work.batch.header.target.function, work.invocation
-    if invocation is None or _current_coroutine() is not None or work.is_cancelled():
-        return Origin(function, None)
-    return Origin(function, partial(invocation.is_cancelled, work.index))
-
-
 def async_client(server: object) -> AsyncClient:
     return nested(server).aclient
 
 
 def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
     client = blocking_client(server, "call", "`await self.acall(...)`, or `self.aremote` in place of `self.remote`")
-    options, end_call = _call_options(route, options), _begin_call(server, route)
+    end_wait, end_call = _prepare_call(server, route, options), _begin_call(server, route)
     try:
         result = client.call(route, payload, **options)
     except BaseException as error:  # re-raised
         end_call(error)
         raise
+    finally:
+        if end_wait is not None:
+            end_wait()
     end_call(None)
     return result
 
 
 async def acall(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    options, end_call = _call_options(route, options), _begin_call(server, route)
-    end_wait = None if (work := _current_coroutine()) is None else work.begin_wait()
+    end_wait, end_call = _prepare_call(server, route, options), _begin_call(server, route)
     try:
         result = await async_client(server).call(route, payload, **options)
     except BaseException as error:  # re-raised
@@ -143,23 +132,59 @@ async def acall(server: object, route: RouteText, payload: Any, **options: Any) 
 
 
 def stream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    _begin_call(server, route)(None)  # a stream counts as run, whatever its outcome
-    return blocking_client(server, "remote").stream(route, payload, **_call_options(route, options))
+    client = blocking_client(server, "remote")
+    return _start_stream(server, client, route, payload, options)
 
 
 def astream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    _begin_call(server, route)(None)
-    results = async_client(server).stream(route, payload, **_call_options(route, options))
-    if (work := _current_coroutine()) is not None:
-        job = results._reader.job
-        end_wait = work.begin_wait(job.cancel)
+    return _start_stream(server, async_client(server), route, payload, options)
 
-        def on_change() -> None:
-            if job.has_ended:
-                end_wait()
 
-        job.watch(on_change)
+def _start_stream(server: object, client: Any, route: RouteText, payload: Any, options: dict[str, Any]) -> Any:
+    _begin_call(server, route)(None)  # a stream counts as run, whatever its outcome
+    end_wait = _prepare_call(server, route, options, lambda: job.cancel())
+    results = client.stream(route, payload, **options)
+    job = results._reader.job
+
+    def on_change() -> None:
+        if job.has_ended and end_wait is not None:
+            end_wait()
+
+    job.watch(on_change)
     return results
+
+
+def _prepare_call(
+    server: object, route: RouteText, options: dict[str, Any], on_interrupt: Callable[[], None] | None = None
+) -> Callable[[], object] | None:
+    """Add what a call inherits from the message being processed to its `options`, and set its origin.
+
+    If a coroutine function waits for the call, returns the function that ends the wait. Raises DeadlineExpired if the
+    user has set a deadline for the message, and it has passed.
+    """
+    if (work := CURRENT.get()) is None:
+        ORIGIN.set(None)
+        return None
+    batch, invocation = work.batch, work.invocation
+    if batch.metadata or batch.header.metadata or batch.header.trace:
+        options["headers"], options["trace"] = _inherited_metadata(work, options.get("headers"))
+    deadline_s, patience_s = work.time_left()
+    if deadline_s == 0:
+        text = f"{parse_route(route)[0]} was not called: the deadline of the current message has passed"
+        raise with_definite(DeadlineExpired(text), True)
+    options["deadline"], options["priority"] = deadline_s, batch.header.effective_priority // 2
+    # Once the caller has stopped waiting, only the call's own timeout limits it.
+    ORIGIN.set(
+        origin := Origin(batch.header.target.function, patience_s if deadline_s is None and patience_s else None)
+    )
+    if invocation is None or invocation.is_cancelled(work.index) or invocation.is_requested(work.index):
+        return None
+    if work.awaits and asyncio._get_running_loop() is not None:
+        return work.begin_wait(partial(request_if_awaited, origin, asyncio.current_task()), on_interrupt)
+    origin.watch = BlockingWait(server, work, invocation, work.index)
+    if work.awaits and cancellable_of(server, work) is None:
+        return work.begin_wait(partial(request_if_awaited, origin, None))
+    return None
 
 
 def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | None], None]:
@@ -169,7 +194,14 @@ def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | N
     if work.nested_calls is None:
         work.nested_calls = {}
     calls = work.nested_calls.get(work.index) or work.nested_calls.setdefault(work.index, NestedCalls())
-    return partial(calls.end, calls.begin(parse_route(route), nested(server).may_be_at_most_once))
+    token, index = calls.begin(parse_route(route), nested(server).may_be_at_most_once), work.index
+
+    def end(error: BaseException | None) -> None:
+        calls.end(token, error)
+        if error is not None and isinstance(error, JobCancelled) and work.invocation is not None:
+            work.invocation.mark_seen(index)  # the function may catch the error, and return a partial result
+
+    return end
 
 
 def store(server: object) -> Store:
@@ -192,28 +224,9 @@ def _store_operations(server: object) -> StoreOperations:
 
 
 def _time_left() -> float | None:
-    """Return the seconds left until the current message's deadline (at least 1 ms), or None if the message has no
-    deadline.
-    """
-    work = CURRENT.get()
-    return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
-
-
-def _call_options(route: RouteText, options: dict[str, Any]) -> dict[str, Any]:
-    """Add what a call inherits from the message being processed to its `options`, and return them.
-
-    Raises DeadlineExpired if that message's deadline has passed.
-    """
-    if (work := CURRENT.get()) is None:
-        return options
-    batch = work.batch
-    if batch.metadata or batch.header.metadata or batch.header.trace:
-        options["headers"], options["trace"] = _inherited_metadata(work, options.get("headers"))
-    remaining_s = None if work.expires is None else (work.expires - work.now()) / 1e9
-    if remaining_s is not None and remaining_s <= 0:
-        text = f"{parse_route(route)[0]} was not called: the deadline of the current message has passed"
-        raise with_definite(DeadlineExpired(text), True)
-    return options | {"deadline": remaining_s, "priority": batch.header.effective_priority // 2}
+    """Return the seconds left until the current message's deadline (at least 1 ms), if the user has set one."""
+    deadline_s = None if (work := CURRENT.get()) is None else work.time_left()[0]
+    return None if deadline_s is None else max(0.001, deadline_s)
 
 
 def task_options(options: TaskOptions) -> TaskOptions:

@@ -56,6 +56,7 @@ def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
         "concurrency": declared.concurrency,
         "batch": declared.batch,
         "callers": declared.callers,
+        "cancellable": declared.cancellable,
     }
     given_options = {name: value for name, value in options.items() if value is not None}
     function(process=True, **given_options)(stub)

@@ -11,7 +11,7 @@ from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request
 from palm.messaging.steps import Steps, Wake
 from palm.messaging.store.handles import StoreOperations
-from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.wire.metadata import metadata_of
 
 _STORED_SCOPE = "0" * 32
@@ -53,7 +53,7 @@ class Origins:
             version = yield from operations.now(wake)
             # If the message is cancelled, another instance may already have taken over its job, so use the oldest
             # token, 0.
-            self._tokens[origin.scope] = 0 if Envelope(work, work.index).cancelled else version.number
+            self._tokens[origin.scope] = 0 if work.is_over(work.index) else version.number
             if len(self._tokens) > MAX_CALLERS:
                 self._tokens.popitem(last=False)
         origin = origin._replace(token=self._tokens[origin.scope])

@@ -48,6 +48,7 @@ def encode_header(header: Header) -> bytes:
         urgency=header.effective_priority,
         metadata=header.metadata,
         caller=header.caller[:MAX_CALLER_LENGTH],
+        overtime_s=header.overtime_s,
     ).SerializeToString(deterministic=True)
 
 
@@ -97,4 +98,5 @@ def decode_header(raw: bytes) -> Header:
         message.urgency,
         message.metadata,
         message.caller,
+        message.overtime_s if message.HasField("overtime_s") else None,
     )

@@ -70,6 +70,8 @@ class Metadata(NamedTuple):
     progress: bytes = b""
     """The JSON that the stage `progress_stage` of a task had stored when the task was claimed."""
     progress_stage: int = 0
+    deadline_lag_ns: int = 0
+    """For a call whose timeout comes first, how long after the message's own deadline the user's deadline is."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -145,6 +147,11 @@ def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> byt
     return encoded + _TRACE_FIELD + trace if trace else encoded
 
 
+def encode_deadline_lag(lag_s: float) -> bytes:
+    """Encode `Metadata.deadline_lag_ns`, to be appended to a call's other metadata."""
+    return MetadataMessage(deadline_lag_us=max(1, int(min(lag_s, 1e9) * 1e6))).SerializeToString()
+
+
 @lru_cache(maxsize=64)
 def _encode_headers(*items: tuple[str, str]) -> bytes:
     return encode_metadata(dict(items))
@@ -202,6 +209,7 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.fence,
         message.progress,
         message.progress_stage,
+        message.deadline_lag_us * 1_000,
     )
 
 
@@ -239,6 +247,9 @@ def metadata_of(batch: Batch, index: int) -> Metadata:
         id_source = message if message.id or message.id_offset is not None else metadata
         headers = {**metadata.headers, **message.headers} if metadata.headers else message.headers
         metadata = id_source._replace(
-            headers=headers, trace=message.trace or metadata.trace, origin=message.origin or metadata.origin
+            headers=headers,
+            trace=message.trace or metadata.trace,
+            origin=message.origin or metadata.origin,
+            deadline_lag_ns=message.deadline_lag_ns,
         )
     return metadata._replace(trace=header.trace) if header.trace else metadata

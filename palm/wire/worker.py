@@ -136,6 +136,7 @@ def _job_message(header: Header, metadata: Metadata) -> pb.Job:
         id_offset=metadata.id_offset,
         task=metadata.fence and stage.to_bytes(_STAGE_BYTES) + metadata.fence,
         progress=metadata.progress if metadata.progress_stage == stage else None,
+        overtime_s=header.overtime_s,
     )
 
 
@@ -162,6 +163,10 @@ def encode_end() -> bytes:
 
 def encode_cancel(work: int, *, interrupt: bool) -> bytes:
     return _framed(pb.ToWorker(cancel=pb.Cancel(work=work, interrupt=interrupt)))
+
+
+def encode_stop_request(work: int) -> bytes:
+    return _framed(pb.ToWorker(cancel=pb.Cancel(requested_work=work)))
 
 
 def encode_answer(number: int, result: RequestResult) -> bytes:
@@ -344,6 +349,7 @@ def _decode_description(message: pb.Offers) -> ServerDescription:
             function.optional_result,
             function.max_backoff_us / 1e6 or None,
             function.rate or None,
+            function.cancellable if function.HasField("cancellable") else None,
         )
         for function in message.function
     )

@@ -25,6 +25,7 @@ class FunctionDescription(NamedTuple):
     optional_result: bool = False
     max_backoff_s: float | None = None
     rate: str | None = None
+    cancellable: bool | None = None
 
 
 class ServerDescription(NamedTuple):

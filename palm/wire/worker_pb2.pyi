@@ -119,7 +119,7 @@ class Outputs(_message.Message):
     def __init__(self, function: _Optional[str] = ..., name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Function(_message.Message):
-    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process", "optional_result", "max_backoff_us", "rate")
+    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process", "optional_result", "max_backoff_us", "rate", "cancellable")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +132,7 @@ class Function(_message.Message):
     OPTIONAL_RESULT_FIELD_NUMBER: _ClassVar[int]
     MAX_BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
+    CANCELLABLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     retries: int
     backoff_us: int
@@ -144,7 +145,8 @@ class Function(_message.Message):
     optional_result: bool
     max_backoff_us: int
     rate: str
-    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ..., optional_result: bool = ..., max_backoff_us: _Optional[int] = ..., rate: _Optional[str] = ...) -> None: ...
+    cancellable: bool
+    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ..., optional_result: bool = ..., max_backoff_us: _Optional[int] = ..., rate: _Optional[str] = ..., cancellable: bool = ...) -> None: ...
 
 class Callers(_message.Message):
     __slots__ = ("name",)
@@ -183,12 +185,14 @@ class Ready(_message.Message):
     def __init__(self, shares: bool = ..., cancellable: bool = ...) -> None: ...
 
 class Cancel(_message.Message):
-    __slots__ = ("work", "interrupt")
+    __slots__ = ("work", "interrupt", "requested_work")
     WORK_FIELD_NUMBER: _ClassVar[int]
     INTERRUPT_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_WORK_FIELD_NUMBER: _ClassVar[int]
     work: int
     interrupt: bool
-    def __init__(self, work: _Optional[int] = ..., interrupt: bool = ...) -> None: ...
+    requested_work: int
+    def __init__(self, work: _Optional[int] = ..., interrupt: bool = ..., requested_work: _Optional[int] = ...) -> None: ...
 
 class MessageRef(_message.Message):
     __slots__ = ("work", "index")
@@ -297,7 +301,7 @@ class PartFailed(_message.Message):
     def __init__(self, part: _Optional[int] = ..., reason: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Job(_message.Message):
-    __slots__ = ("client", "number", "trace", "session", "stage", "stream", "header", "caller", "id", "id_offset", "task", "progress")
+    __slots__ = ("client", "number", "trace", "session", "stage", "stream", "header", "caller", "id", "id_offset", "task", "progress", "overtime_s")
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
@@ -310,6 +314,7 @@ class Job(_message.Message):
     ID_OFFSET_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    OVERTIME_S_FIELD_NUMBER: _ClassVar[int]
     client: str
     number: int
     trace: bytes
@@ -322,7 +327,8 @@ class Job(_message.Message):
     id_offset: int
     task: bytes
     progress: bytes
-    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ..., stream: bool = ..., header: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ..., task: _Optional[bytes] = ..., progress: _Optional[bytes] = ...) -> None: ...
+    overtime_s: int
+    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ..., stream: bool = ..., header: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ..., task: _Optional[bytes] = ..., progress: _Optional[bytes] = ..., overtime_s: _Optional[int] = ...) -> None: ...
 
 class Ring(_message.Message):
     __slots__ = ("over", "took_ns", "more")

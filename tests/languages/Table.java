@@ -45,6 +45,24 @@ public class Table implements Lifecycle {
         }
     }
 
+    @PalmFunction
+    public String polls(String key) throws InterruptedException {
+        Palm.call("back.notifies", key + " started", String.class);
+        while (!Palm.isCancelled()) {
+            Thread.sleep(20);
+        }
+        return "partial";
+    }
+
+    @PalmFunction(cancellable = true)
+    public String agrees(String key) {
+        try {
+            return Palm.call("back.polls", key, String.class);
+        } catch (PalmException.JobCancelled error) {
+            return Palm.call("back.notifies", key + " " + error.getMessage().contains("made this call"), String.class);
+        }
+    }
+
     @PalmFunction(threads = 2)
     public String overlaps(String key) {
         return nests(key);

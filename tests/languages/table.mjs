@@ -1,5 +1,6 @@
 /** The JavaScript server of test_behaviours.py, or with the URLs of gateways as arguments, its JavaScript client. */
 
+import { once } from "node:events";
 import { createInterface } from "node:readline";
 import { PalmClient, PalmError } from "../../javascript/palm.js";
 import { Retry, serve } from "../../javascript/server.js";
@@ -19,6 +20,14 @@ const functions = {
   misjudges: { run: () => fail(new Error("no response")), retries: 1, retryOn: (error) => error.response.status === 503 },
   calls: text(calls),
   nests: text(nests),
+  polls: text(async (key, { call, signal }) => {
+    await call("back.notifies", `${key} started`);
+    await (signal.aborted || once(signal, "abort"));
+    return "partial";
+  }),
+  agrees: text((key, { call }) => call("back.polls", key).catch((error) => call("back.notifies", `${key} ${error.message.includes("made this call")}`)), {
+    cancellable: true,
+  }),
   overlaps: text(nests, { concurrentCalls: 2 }),
   stalls: text((value, message) => message.call("back.hangs", value), { timeoutMs: 50, retries: 1, backoffMs: 1, concurrentCalls: 2 }),
   enqueues: text(async (gateway) => {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from functools import cached_property
 
@@ -45,6 +46,19 @@ class Table(palm.RegisteredServer):
             return self.call("back.polls", key)
         finally:
             self.call("back.notifies", f"{key} cleaned")
+
+    def polls(self, key: str) -> str:
+        self.call("back.notifies", f"{key} started")
+        while not self.message.cancelled:
+            time.sleep(0.02)
+        return "partial"
+
+    @palm.function(cancellable=True)
+    def agrees(self, key: str) -> None:
+        try:
+            self.call("back.polls", key)
+        except palm.JobCancelled as error:
+            self.call("back.notifies", f"{key} {'made this call' in str(error)}".lower())
 
     async def overlaps(self, key: str) -> bytes:
         try:
@@ -118,6 +132,13 @@ class Back(palm.RegisteredServer):
             await asyncio.sleep(0.02)
         self.events[f"{key} cancelled"].set()
         return key
+
+    async def relays(self, request: str) -> None:
+        route, key = request.split()
+        try:
+            await self.acall(route, key)
+        except palm.JobCancelled:
+            self.events[f"{key} stopped"].set()
 
     async def hangs(self, payload: bytes) -> bytes:
         await asyncio.sleep(3600)

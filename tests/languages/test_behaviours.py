@@ -191,6 +191,22 @@ def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: 
         check_checkpoint(partial(in_python, sim.client(timeout=60)), "table", 20)
 
 
+def test_nested_function_that_has_seen_a_request_gives_no_result(deployment: Deployment, server: str) -> None:
+    key = uuid4().hex
+    with Client(deployment.cluster.endpoint, timeout=60) as client:
+        with closing(client.stream("back.relays", f"{server}.polls {key}")):
+            client.call("back.awaits", f"{key} started")
+        assert client.call("back.awaits", f"{key} stopped")
+
+
+def test_cancellable_function_is_interrupted_instead_of_waiting(deployment: Deployment, server: str) -> None:
+    """The function reports whether its own wait ended, rather than the nested function."""
+    key = uuid4().hex
+    with Client(deployment.cluster.endpoint, timeout=60) as client:
+        assert in_python(client, "abandon", f"{server}.agrees", key)
+        assert client.call("back.awaits", f"{key} true")
+
+
 def test_traceback_includes_the_causes_of_an_error(deployment: Deployment, server: str) -> None:
     with Client(deployment.cluster.endpoint, timeout=60) as client, pytest.raises(HandlerFailed) as caught:
         client.call(f"{server}.wraps", "back.raises")

@@ -16,14 +16,25 @@ class Difference(NamedTuple):
     """The node ids of the released tests that may fail. An id without parameters stands for all its parameters."""
 
 
+_NESTED = "tests/sim/test_nested_cancellation.py"
+
 FINISHES_WORK = Difference(
     "started work is finished",
     "0.5.0 stopped a function between two effects when its caller left, and so made half of a transfer. A program of "
     "0.5.0 may now finish work that it used to drop.",
+    (
+        f"{_NESTED}::test_only_what_the_function_waits_for_is_cancelled[gathers-5-expected0]",
+        f"{_NESTED}::test_waiting_async_generator_is_closed_when_its_reader_leaves_or_its_deadline_passes",
+    ),
 )
 POLLING_STOPS = Difference(
     "a nested function that polls stops",
     "0.4.0 told a nested function that its result was needed after the caller had left.",
+    (  # only their stand-ins for a child process have changed, which is now told the kind of notice
+        f"{_NESTED}::test_call_that_shares_its_process_is_not_interrupted_while_it_cleans_up",
+        "tests/runtime/test_children.py::test_child_is_killed_a_second_after_its_call_is_abandoned[None-True-1.0]",
+        "tests/runtime/test_children.py::test_child_that_finishes_while_being_killed_gets_no_more_work",
+    ),
 )
 TIMEOUT_IS_NO_DEADLINE = Difference(
     "a timeout acts like a cancellation",
@@ -37,6 +48,10 @@ CHILD_CLEANS_UP = Difference(
 IDLE_GENERATOR_ENDS = Difference(
     "an idle asynchronous generator is cancelled after five seconds",
     "0.4.0 never closed an asynchronous generator that was waiting for an item when its reader left.",
+)
+POISON_IS_DEAD_LETTERED = Difference(
+    "a message that crashes a reduction's child processes is a dead letter",
+    "0.5.0 failed the message's key instead, and so lost the other messages of that key without a dead letter.",
 )
 REDUCER_FAILS_KEY = Difference(
     "a reduce function that raises fails its key",
@@ -63,6 +78,7 @@ ACCEPTED = (
     TIMEOUT_IS_NO_DEADLINE,
     CHILD_CLEANS_UP,
     IDLE_GENERATOR_ENDS,
+    POISON_IS_DEAD_LETTERED,
     REDUCER_FAILS_KEY,
     UNSENT_IS_DEFINITE,
     MANY_FUNCTIONS,

@@ -48,7 +48,7 @@ class Process:
         self.commands.append(("take back", self._scene.now_s))
         return 0
 
-    def cancel(self) -> None:
+    def cancel(self, notice: object) -> None:
         """Ignored, as by a child in another language."""
 
     def kill(self) -> None:

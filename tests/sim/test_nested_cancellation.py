@@ -8,6 +8,7 @@ import pytest
 
 import palm
 from palm.errors import DeadlineExpired, HandlerFailed, PalmError
+from palm.ports.child import Notice
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.sim.user_code.processes.children import SimChild
 from palm.testing import simulate
@@ -90,6 +91,7 @@ FORMS = [name for name in vars(Callers) if not name.startswith("_")]
 
 
 class Outer(Callers, palm.RegisteredServer):
+    @palm.function(cancellable=True)
     async def gathers(self, count: int) -> int:
         return len(await asyncio.gather(*(self.acall("leaf.work", f"page {page}") for page in range(count))))
 
@@ -163,7 +165,7 @@ def test_call_that_shares_its_process_is_not_interrupted_while_it_cleans_up(monk
 
     def start_recorded_call(*arguments):
         cancel = start_call(*arguments)
-        return lambda interrupts: note("interrupt") if interrupts else cancel(False)
+        return lambda notice: note("interrupt") if notice == Notice.INTERRUPT else cancel(notice)
 
     def shared(self, route: str) -> str:
         try:
@@ -317,6 +319,7 @@ def test_client_that_returns_gets_no_result_of_an_interrupted_function(kind, slo
 
 
 class News(palm.RegisteredServer):
+    @palm.function(cancellable=True)
     async def follow(self, topic: str) -> AsyncIterator[str]:
         try:
             yield topic
@@ -325,7 +328,7 @@ class News(palm.RegisteredServer):
             await asyncio.sleep(0.1)
             note(f"{topic} closed")
 
-    @palm.function(concurrency=1)
+    @palm.function(concurrency=1, cancellable=True)
     async def limited(self, topic: str) -> AsyncIterator[str]:
         try:
             yield topic

@@ -306,6 +306,15 @@ class DedupTable:
                     forwarded.setdefault(destination, {})[sequence] = None
         return {peer: list(destination) for peer, destination in forwarded.items()}
 
+    def holders_of(self, sequences: Iterable[int]) -> dict[Peer, set[int]]:
+        """Return those of the messages that were forwarded, grouped by the instance that received them."""
+        holders: dict[Peer, set[int]] = {}
+        destinations = self._destinations  # as in `cancel`
+        for sequence in sequences:
+            for item in filter(destinations.__contains__, (sequence, *self._parts.get(sequence, ()))):
+                holders.setdefault(destinations[item], set()).add(sequence)
+        return holders
+
     def forget(self, sequences: Sequence[int]) -> Sequence[int]:
         """Remove the messages, as if they had never arrived. Returns the indices of those that were running."""
         whole = range(sequences[0], int(sequences[0]) + len(sequences)) if sequences else range(0)

@@ -10,6 +10,7 @@ the message fails. Results of parts that arrive after their message has ended ar
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from itertools import repeat
 from typing import Any, Collection, Iterable, NamedTuple, Sequence
 
@@ -21,7 +22,20 @@ from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
+from palm.core.message import (
+    STOPPED,
+    Batch,
+    Death,
+    Failure,
+    Header,
+    JobId,
+    Joined,
+    PartFailed,
+    Payload,
+    Split,
+    Status,
+    TaskKind,
+)
 from palm.core.parallel.unit_table import RemovedMessages
 from palm.core.server.spread import CHUNK_RESULTS
 
@@ -86,7 +100,10 @@ class ScatterUpdate:
         for (invoke_id, kind, expires, attempt, deaths), (first, items, payloads) in self._tasks.items():
             ids = PartRanges(items, len(payloads)) if kind == TaskKind.PART else as_range(items)
             attempts = None if attempt == 1 else [attempt] * len(ids)
-            batch = Batch(first.header.with_task(kind, ids[0]), first.watermark, ids, payloads, None, attempts)
+            header = first.header.with_task(kind, ids[0])
+            if expires != first.expires:  # a `part_deadline` is a deadline that the user has set
+                header = replace(header, overtime_s=None)
+            batch = Batch(header, first.watermark, ids, payloads, None, attempts)
             batch.deaths, batch.metadata = deaths, first.metadata
             tasks.append(Task(invoke_id, batch, expires))
         return tasks
@@ -359,7 +376,9 @@ class Scatter:
         text = f"part {index} of {message.group.parts}: {failure.text}"
         labelled = failure._replace(text=text, indefinite=True)  # the other parts may take effect
         message.failure = message.failure or (labelled, status)
-        if self._policy.partial == "fail":
+        if failure.kind == STOPPED:  # `gather` would hide that its result is partial
+            self._end(message, labelled, status, update)
+        elif self._policy.partial == "fail":
             self._end(message, *message.failure, update)
         else:
             part_failed = PartFailed(index, failure.reason, failure.kind, failure.text)

@@ -79,6 +79,7 @@ class CallJob:
         route: Route,
         trace: bytes = b"",
         priority: int = 0,
+        overtime_s: int | None = None,
         *,
         letters: DeadLetterStore | None = None,
         route_text: RouteText = "",
@@ -90,6 +91,7 @@ class CallJob:
         self._waiting: dict[int, PendingCall] = {}
         self._unsent: dict[PendingCall, None] = {}
         self._abandoned: list[PendingCall] = []
+        self._asked_to_stop: list[int] = []
         self._is_send_scheduled = False
         self._gather_iterations = 0
         self._sent = 0
@@ -111,6 +113,7 @@ class CallJob:
             consumes_immediately=True,
             trace=trace,
             priority=priority,
+            overtime_s=overtime_s,
         )
         engine.open(self.number, self, spec)
 
@@ -239,6 +242,18 @@ class CallJob:
         sequences = sorted(call.sequence for call in abandoned if call.sequence in self._waiting)
         for first in range(0, len(sequences), MAX_CANCEL_BATCH):
             self._engine.cancel(self.number, tuple(sequences[first : first + MAX_CANCEL_BATCH]))
+
+    def request_stop(self, call: PendingCall) -> None:
+        """Ask a call's function to stop, if the call has been sent. Requests are batched like cancellations."""
+        if call.sequence in self._waiting:
+            if not self._asked_to_stop:
+                self._engine.host.call_soon(self._send_stop_requests)
+            self._asked_to_stop.append(call.sequence)
+
+    def _send_stop_requests(self) -> None:
+        sequences, self._asked_to_stop = sorted(self._asked_to_stop), []
+        for first in range(0, len(sequences), MAX_CANCEL_BATCH):
+            self._engine.request_stop(self.number, tuple(sequences[first : first + MAX_CANCEL_BATCH]))
 
     # -- JobSink ------------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,8 @@ from palm.errors import (
 from palm.messaging.calls.call_job import CallJob, not_one_result
 from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.missing_servers import WAIT_WARNING_S, MissingServerReporter
-from palm.messaging.options import CANCELLATION_POLL_S, CallSpec
+from palm.messaging.options import CallSpec
+from palm.messaging.origin import CANCELLATION_POLL_S, Origin, Stop
 from palm.messaging.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
 from palm.messaging.steps import EngineHandle, Steps, Wake, client_closed_error
 from palm.messaging.stopwatch import POLL_INTERVAL_S, Stopwatch
@@ -30,7 +31,7 @@ from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.payloads.marks import TAB, tidy
 from palm.runtime.client.engine import ClientEngine
-from palm.wire.metadata import encode_call_metadata
+from palm.wire.metadata import encode_call_metadata, encode_deadline_lag
 
 CALL_TIMEOUT_S = 60.0
 
@@ -55,6 +56,10 @@ class _Limits(Struct):
     deadline_ns: int
     waits_for_deadline: bool
     """Whether the caller has set a deadline for the message that expires before the call's timeout does."""
+    overtime_s: int | None
+    """See `Header.overtime_s`."""
+    metadata: bytes
+    """The caller's deadline, encoded as metadata, if it expires after the timeout."""
 
 
 class Caller:
@@ -74,7 +79,7 @@ class Caller:
         self.world = handle.world
         self.missing_servers = missing_servers
         self.max_payload_bytes = max_payload_bytes
-        self.jobs: dict[tuple[Route, bytes, int], CallJob] = {}
+        self.jobs: dict[tuple[Route, bytes, int, int | None], CallJob] = {}
         self.is_intercepted = False
         """Whether the simulator has wrapped `ClientCore.call`. If it has, every call must be made through
         `ClientCore.call`.
@@ -101,26 +106,44 @@ class Caller:
             raise
         return (yield from call.finish())
 
-    def limits_for(self, timeout: float | None, deadline: float | None) -> _Limits:
+    def limits_for(self, timeout: float | None, deadline: float | None, patience_s: float | None = None) -> _Limits:
+        """Return the limits of a call. For `patience_s`, see `Origin`."""
         timeout_s = timeout or self._timeout_s
-        deadline_s, waits_for_deadline = DEADLINE_FACTOR * timeout_s, False
+        deadline_s, waits_for_deadline, metadata = DEADLINE_FACTOR * timeout_s, False, b""
+        overtime_s: int | None = 0
         if deadline is not None and deadline <= deadline_s:
             timeout_s, deadline_s, waits_for_deadline = DEADLINE_FACTOR * deadline + POLL_INTERVAL_S, deadline, True
+            overtime_s = None
+        elif deadline is not None:
+            metadata = encode_deadline_lag(deadline - deadline_s)
+        elif patience_s is not None and patience_s <= deadline_s:
+            # The call's own timeout must end it. Each value needs a job of its own, so round it up to a power of two.
+            overtime_s = 1 << int(deadline_s).bit_length()
+            deadline_s = patience_s + overtime_s
         ready_timeout_s = min(self._ready_timeout_s, timeout_s, deadline_s)
         first_wait_s = POLL_INTERVAL_S if ready_timeout_s > POLL_INTERVAL_S else ready_timeout_s
-        return _Limits(timeout_s, ready_timeout_s, first_wait_s, int(deadline_s * 1e9), waits_for_deadline)
+        return _Limits(
+            timeout_s, ready_timeout_s, first_wait_s, int(deadline_s * 1e9), waits_for_deadline, overtime_s, metadata
+        )
 
     def job_for(
-        self, engine: ClientEngine, route: Route, trace: bytes, priority: int, route_text: RouteText
+        self,
+        engine: ClientEngine,
+        route: Route,
+        trace: bytes,
+        priority: int,
+        overtime_s: int | None,
+        route_text: RouteText,
     ) -> CallJob:
         """Return the long-lived job for calls on this route, creating it if needed. Runs on the I/O thread."""
-        job = self.jobs.get((route, trace, priority))
+        key = route, trace, priority, overtime_s
+        job = self.jobs.get(key)
         if job is None or job.error is not None:
-            job = CallJob(engine, route, trace, priority, letters=self._dead_letter_store, route_text=route_text)
-            self.jobs.pop((route, trace, priority), None)
+            job = CallJob(engine, *key, letters=self._dead_letter_store, route_text=route_text)
+            self.jobs.pop(key, None)
             if len(self.jobs) >= MAX_IDLE_CALL_JOBS:
                 self._end_idle_jobs()
-            self.jobs[route, trace, priority] = job
+            self.jobs[key] = job
         return job
 
     def _end_idle_jobs(self) -> None:
@@ -153,12 +176,14 @@ class Call:
         self.metadata = (
             b"" if spec.headers is None and not spec.trace else encode_call_metadata(spec.headers, spec.trace)
         )
-        is_default = spec.timeout is None and spec.deadline is None
-        self.limits = caller.default_limits if is_default else caller.limits_for(spec.timeout, spec.deadline)
-        self._origin = spec.origin
-        self._is_cancelled = None if spec.origin is None else spec.origin.is_cancelled
+        origin = self._origin = spec.origin
+        if origin is None and spec.timeout is None and spec.deadline is None:
+            self.limits = caller.default_limits
+        else:
+            self.limits = caller.limits_for(spec.timeout, spec.deadline, None if origin is None else origin.patience_s)
+            self.metadata += self.limits.metadata
         self.first_wait_s = self.limits.first_wait_s
-        if self._is_cancelled is not None:
+        if origin is not None and origin.watch is not None:
             self.first_wait_s = min(self.first_wait_s, CANCELLATION_POLL_S)
         self._caller = caller
         self._route_text = route
@@ -173,9 +198,10 @@ class Call:
         self.wake, self._engine, caller, now = wake, engine, self._caller, engine.host.now()
         self.expires = now + self.limits.deadline_ns
         if self._origin is not None:
+            self._origin.wake = wake
             engine.tally.add_call(self._origin.function, self._route[0])
         if caller.world.can_use_engine() and not (self._trace and engine.has_seen_old_release):
-            job = self._job = caller.jobs.get((self._route, b"", self._priority))
+            job = self._job = caller.jobs.get((self._route, b"", self._priority, self.limits.overtime_s))
             if job is not None and job.is_ready and job.try_call(self, max_unbatched, now):
                 return
         caller.world.submit(partial(self._start, max_unbatched))
@@ -183,7 +209,9 @@ class Call:
     def _start(self, max_unbatched: int) -> None:
         if self.is_answered:  # cancelled before it was sent
             return
-        job = self._job = self._caller.job_for(self._engine, self._route, b"", self._priority, self._route_text)
+        job = self._job = self._caller.job_for(
+            self._engine, self._route, b"", self._priority, self.limits.overtime_s, self._route_text
+        )
         if not self._trace or (job.is_ready and not self._engine.has_seen_old_release):
             job.call(self, max_unbatched)
         elif job.is_ready or job.error is not None:
@@ -197,7 +225,9 @@ class Call:
             return
         # Older servers accept a trace id only per job, so use a separate job for this trace.
         if job.error is None and self._engine.drops_metadata(self._route):
-            job = self._caller.job_for(self._engine, self._route, self._trace, self._priority, self._route_text)
+            job = self._caller.job_for(
+                self._engine, self._route, self._trace, self._priority, self.limits.overtime_s, self._route_text
+            )
             self._job = job
         job.call(self)
 
@@ -262,7 +292,9 @@ class Call:
             if any(self._engine.directory.declared(stage).is_optional for stage in self._route):
                 return None
             raise not_one_result(self._route, 0)
-        if isinstance(answer, Overloaded) and not limits.waits_for_deadline:
+        if isinstance(answer, Overloaded):
+            if limits.overtime_s != 0:  # it would have missed a deadline, or an inherited timeout
+                raise answer
             timeout_error = OverloadedTimeout(*answer.args)
             timeout_error.retry_after = answer.retry_after
             raise timeout_error
@@ -286,16 +318,13 @@ class Call:
 
     def _wait(self) -> Steps[None]:
         limits, warn_after_s = self.limits, WAIT_WARNING_S
-        poll_s = POLL_INTERVAL_S if self._is_cancelled is None else CANCELLATION_POLL_S
         stopwatch = Stopwatch(self._engine.host.now, self.expires - limits.deadline_ns)
         try:
             while not self.is_answered:
                 waited_s, job = stopwatch.seconds(), self._job
                 if job is None and self._caller.handle.is_closed:
                     raise client_closed_error()
-                if self._is_cancelled is not None and self._is_cancelled():
-                    text = f"call to {self._route[0]}: the message whose function made this call was cancelled"
-                    raise with_definite(JobCancelled(text), False)
+                poll_s = POLL_INTERVAL_S if self._origin is None else self._follow(self._origin)
                 limit_s = limits.timeout_s if job is not None and job.is_ready else limits.ready_timeout_s
                 if waited_s >= limit_s:
                     raise (yield from self._timeout_error(limit_s))
@@ -308,6 +337,16 @@ class Call:
                 yield min(poll_s, min(limit_s, warn_after_s) - waited_s)
         finally:
             self.cancel()
+
+    def _follow(self, origin: Origin) -> float:
+        """Act on a cancellation of the calling function's message, and return the seconds until the next check."""
+        stop = origin.poll(self._engine.host.now())
+        if stop is Stop.CANCEL:
+            text = f"call to {self._route[0]}: the message whose function made this call was cancelled"
+            raise with_definite(JobCancelled(text), False)
+        if stop is Stop.REQUEST and self._job is not None:
+            self._caller.world.submit(partial(self._job.request_stop, self))
+        return CANCELLATION_POLL_S if origin.needs_polling else POLL_INTERVAL_S
 
     def _timeout_error(self, waited_s: float) -> Steps[PalmError]:
         if self._job is None:

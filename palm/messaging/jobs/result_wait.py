@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 from typing import Callable
 
@@ -10,7 +11,8 @@ from palm.errors import PalmError, WaitTimeout
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.runner import JobRunner
 from palm.messaging.missing_servers import WAIT_WARNING_S
-from palm.messaging.options import CANCELLATION_POLL_S, check_seconds
+from palm.messaging.options import check_seconds
+from palm.messaging.origin import CANCELLATION_POLL_S, Stop
 from palm.messaging.steps import Steps, Value, Wake, client_closed_error
 from palm.messaging.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.runtime.client.engine import ClientEngine
@@ -100,10 +102,14 @@ class ResultWait:
             self._has_warned = True
             yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
             return
-        if job.origin is not None and job.origin.is_cancelled is not None:
-            max_s = min(max_s, CANCELLATION_POLL_S)
-            if job.origin.is_cancelled():
+        if (origin := job.origin) is not None:
+            origin.wake, stop = wake, origin.poll(engine.host.now())
+            if stop is Stop.CANCEL:
                 job.cancel()
+            elif stop is Stop.REQUEST and job.number is not None:
+                self._core.world.submit(partial(engine.request_stop, job.number, (0,)))
+            if origin.needs_polling:
+                max_s = min(max_s, CANCELLATION_POLL_S)
         yield min(POLL_INTERVAL_S, remaining_s, max_s)
         if self._core.is_closed and job.number is None:
             raise client_closed_error()

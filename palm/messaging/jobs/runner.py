@@ -21,7 +21,8 @@ from palm.messaging.jobs.retained_payloads import RetainedPayloads
 from palm.messaging.jobs.streamed_results import StreamedResults
 from palm.messaging.message_errors import dead_letters_of, with_reduction_key
 from palm.messaging.middleware import JobScope
-from palm.messaging.options import Errors, Origin
+from palm.messaging.options import Errors
+from palm.messaging.origin import Origin
 from palm.messaging.payloads import ResultDecoder, encoded_payload, results_have_marks
 from palm.payloads.declared import StringForm
 from palm.runtime.client.engine import ClientEngine
@@ -46,6 +47,10 @@ MessageMetadata = Callable[[range], Sequence[bytes] | None]
 """A callback that returns the encoded metadata of individual messages, given their sequence numbers. The callback runs
 on the I/O thread, once for each group of payloads that has been read, and must not block or raise.
 """
+
+
+STREAM_OVERTIME_S = 3_600
+"""How long a nested stream may outlive the timeout of its function's caller. Its own timeout bounds only each wait."""
 
 
 class JobRunner:
@@ -154,6 +159,9 @@ class JobRunner:
         """
         self._streamed_results, self.spec.early = StreamedResults(), True
         self._consumer["is"], self.origin = CALLER, origin
+        if origin is not None and origin.patience_s is not None:
+            self.spec.overtime_s = STREAM_OVERTIME_S
+            self.spec.deadline = int((origin.patience_s + STREAM_OVERTIME_S) * 1e9)
 
     def attach(self, wake: Callable[[], None], make_feed: FeedFactory | None) -> None:
         """Set the callbacks that depend on who submits the job, before the job is opened.

@@ -20,7 +20,7 @@ from palm.net.children.driver import WorkerDriver
 from palm.net.children.external import SOCKET_VARIABLE, create_connection, start_process, start_worker
 from palm.net.children.process import describe_exit
 from palm.net.children.submitted_work import SubmittedWork
-from palm.ports.child import ChildMessages
+from palm.ports.child import CancelCall, ChildMessages, Notice
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.routing import MAX_RESULTS_BYTES
 from palm.wire import worker
@@ -155,7 +155,7 @@ class BlockingWorker:
         """The worker's events that have not been read yet. Each event is paired with the ID of the call that it belongs
         to. The ID is 0 if the event does not belong to a running call.
         """
-        self._cancel_of: dict[int, Callable[[], None]] = {}
+        self._cancel_of: dict[int, CancelCall] = {}
         """Maps the ID of each running call to a function that cancels the call."""
         self._unanswered: dict[int, int] = {}
         """Maps the ID of each unanswered request from the worker to the ID of the call that made the request."""
@@ -180,10 +180,9 @@ class BlockingWorker:
         """
         number = self._driver.last_number + 1
         if concurrent:
-            cancel = self._driver.start_call(
+            self._cancel_of[number] = self._driver.start_call(
                 function, call, [len(call)], lambda outcomes, _: self._on_end(number, outcomes)
             )
-            self._cancel_of[number] = lambda: cancel(False)
         else:
             self._driver.submit(function, call, [len(call)])
             self._cancel_of[number] = self._driver.cancel
@@ -207,8 +206,8 @@ class BlockingWorker:
                 self._stall_s = STALL_S
                 return None
 
-    def cancel(self, call: int) -> None:
-        self._cancel_of[call]()
+    def cancel(self, call: int, notice: Notice) -> None:
+        self._cancel_of[call](notice)
 
     def answer(self, request: FunctionRequest, reply: bytes) -> None:
         self._unanswered.pop(request.number, None)

@@ -16,6 +16,8 @@ import pickle
 import select
 import signal
 import socket
+import sys
+import termios
 import threading
 import time
 import traceback
@@ -30,6 +32,7 @@ from palm.errors import location_in
 from palm.net.children.progress_sender import ProgressSender
 from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
+from palm.ports.child import Notice
 from palm.runtime.children.server import ChildServer
 from palm.runtime.logs.logged_exception import exception_of
 from palm.runtime.logs.ring import log_to_parent, restore_logging
@@ -82,7 +85,7 @@ class ChildPipes(NamedTuple):
         permits_reader: The pipe from which the child reads one byte before each call. Reading the byte claims the call.
         outcomes_writer: The pipe to which the child writes the outcome of each call.
         parent_alive: A pipe that closes when the parent process exits.
-        cancelled: A pipe that becomes readable when the running call is cancelled.
+        cancelled: A pipe that holds as many bytes as the running call's `Notice`.
     """
 
     control_socket: int
@@ -190,7 +193,7 @@ class ChildMain:
         """Run the calls that the parent process has sent, skipping any that the parent withdraws before they start."""
         self._notified_at = time.monotonic_ns()
         messages, sizes = unpack_messages(payloads, rest)
-        items = (item for group in messages for item in child_server.items(group, self._is_cancelled))
+        items = (item for group in messages for item in child_server.items(group, self._read_notice))
         size = iter(sizes or ())
         while self._claim_call():
             call = list(islice(items, next(size, 1)))
@@ -216,7 +219,7 @@ class ChildMain:
             call = [
                 item
                 for group in unpack_messages(payloads, rest)[0]
-                for item in child_server.items(group, lambda: False)
+                for item in child_server.items(group, lambda: Notice.NONE)
             ]
             outcomes = child_server.run(function, call)
             if forks.is_child:
@@ -237,10 +240,9 @@ class ChildMain:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         log_to_parent(None, keep_others=self._keeps_logging)
 
-    def _is_cancelled(self) -> bool:
-        poll = select.poll()  # not reused, because user code may call this from several threads
-        poll.register(self._cancelled, select.POLLIN)
-        return bool(poll.poll(0))
+    def _read_notice(self) -> int:
+        """Return the number of bytes in the cancellation pipe. Only the parent removes them."""
+        return int.from_bytes(fcntl.ioctl(self._cancelled, termios.FIONREAD, bytes(4)), sys.byteorder)
 
     def _claim_call(self) -> bool:
         while True:

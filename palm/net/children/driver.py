@@ -21,12 +21,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from palm.core.message import STOPPED
 from palm.errors import BadFrame
 from palm.net.children.connection import CallCodec, ChildConnection
 from palm.net.children.shared_memory import CallMemory
 from palm.net.children.submitted_work import SubmittedWork
 from palm.net.system import forks
-from palm.ports.child import CallEnded, CancelCall, ChildMessages
+from palm.ports.child import CallEnded, CancelCall, ChildMessages, Notice
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 from palm.wire.worker_messages import (
@@ -123,7 +124,8 @@ class WorkerDriver:
         self._began_no_call = False
         """Whether all of the child's previous calls were withdrawn before it could begin one."""
         self._begin_by = 0.0
-        self._is_cancelled = False
+        self._notice = Notice.NONE
+        """The notice in the cancellation pipe, which holds that many bytes."""
         self._unsent = bytearray()
         self._unread = bytearray()
         self._outcomes = bytearray()
@@ -158,9 +160,9 @@ class WorkerDriver:
         self._unreported_count = sum(len(group.batch) for group in messages)
         self._calls_submitted = len(self._sizes) or self._unreported_count
         self._reported_count = 0
-        if self._is_cancelled and self._connection.cancellation is not None:
-            self._is_cancelled = False
-            os.read(self._connection.cancellation[0], 1)
+        if self._notice and self._connection.cancellation is not None:
+            os.read(self._connection.cancellation[0], self._notice)
+            self._notice = Notice.NONE
         self._begin_by = time.monotonic() + BEGIN_TIMEOUT_S
         if self._memory is None:
             os.write(self._connection.permits_writer, worker.GO * self._calls_submitted + worker.NO_MORE)
@@ -195,18 +197,21 @@ class WorkerDriver:
         self._unreported_count -= messages
         return count
 
-    def cancel(self) -> None:
+    def cancel(self, notice: Notice) -> None:
         """See `palm.ports.child.Child.cancel`."""
-        if self._connection.cancellation is not None and not self._is_cancelled:
-            self._is_cancelled = True
-            os.write(self._connection.cancellation[1], b"\0")
+        if self._connection.cancellation is not None and notice > self._notice:
+            os.write(self._connection.cancellation[1], bytes(notice - self._notice))
+            self._notice = notice
         elif self._work is not None:
-            self._cancel(self._work, False)
+            self._cancel(self._work, notice)
 
-    def _cancel(self, work: SubmittedWork, interrupt: bool) -> None:
-        work.was_cancelled = True
-        if self._is_cancellable:
-            self.send(worker.encode_cancel(work.number, interrupt=interrupt))
+    def _cancel(self, work: SubmittedWork, notice: Notice) -> None:
+        if notice > work.notice:
+            work.notice = notice
+            if self._is_cancellable and notice == Notice.REQUEST:
+                self.send(worker.encode_stop_request(work.number))
+            elif self._is_cancellable:
+                self.send(worker.encode_cancel(work.number, interrupt=notice == Notice.INTERRUPT))
 
     def _withdraw_from_pipe(self, is_in_grace_period: bool) -> int:
         try:
@@ -264,8 +269,10 @@ class WorkerDriver:
     def _convert_outcomes(
         self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
-        if work.was_cancelled and self._is_cancellable:
+        if work.notice >= Notice.CANCEL and self._is_cancellable:
             outcomes = [Cancelled() if isinstance(outcome, Threw) else outcome for outcome in outcomes]
+        elif work.has_seen_request:
+            outcomes = [Threw(STOPPED, "", "", may_retry=False)] * len(outcomes)
         return self._codec.convert_outcomes(work.function, batches, outcomes)
 
     def _on_finished(self, finished: Finished) -> None:

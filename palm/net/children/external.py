@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from palm.core.effect import Invoke
@@ -23,6 +24,7 @@ from palm.net.children.connection import ChildConnection, Process
 from palm.net.children.process import describe_exit
 from palm.net.children.progress_sender import PAUSE_S
 from palm.net.children.shared_memory import CallMemory
+from palm.net.children.submitted_work import SubmittedWork
 from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
 from palm.ports.child import ChildConfig, ChildMessages, LoadFailed, Parent
@@ -280,8 +282,11 @@ class ExternalAdapter:
 
         if context is not None:
             context.nested_calls = {context.index: self._nested_calls[context.batch.header.target.function]}
-            if context.is_cancelled():
-                parent.on_cleanup(context.batch.header, context.batch.sequences[context.index])
+            work = (context.together or [context])[0].invocation
+            assert isinstance(work, SubmittedWork), "it has created the context"
+            work.on_cleanup = partial(parent.on_cleanup, context.batch.header, context.batch.sequences[context.index])
+            if context.is_cancelled() and not work.is_cleaning_up:
+                work.postpone_kill(context.index)
 
         async def answer() -> None:
             CURRENT.set(context)

@@ -14,7 +14,7 @@ from typing import Any
 
 from palm.net.children.connection import ChildConnection, LanguageAdapter, Process
 from palm.net.children.driver import WorkerDriver
-from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, ChildMessages, Notice, Parent
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 from palm.wire.worker_messages import AdapterMessage
@@ -52,8 +52,8 @@ class ChildProcess:
     def withdraw_unstarted(self) -> int:
         return self._driver.withdraw_unstarted(is_alive=not self._has_exited)
 
-    def cancel(self) -> None:
-        self._driver.cancel()
+    def cancel(self, notice: Notice) -> None:
+        self._driver.cancel(notice)
 
     def kill(self) -> None:
         self._killed = True

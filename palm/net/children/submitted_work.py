@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 
 from palm.errors import BadFrame
-from palm.ports.child import ChildMessages
+from palm.ports.child import ChildMessages, Notice
 from palm.runtime.user_code.envelope import Work, batch_work
 
 
@@ -22,14 +22,29 @@ class SubmittedWork:
         self.number = number
         self.function = function
         self.messages = messages
-        self.was_cancelled = False
+        self.notice = Notice.NONE
+        self.has_seen_request = False
+        """Whether a nested call has failed because of a request to stop."""
+        self.is_cleaning_up = False
+        self.on_cleanup: Callable[[], None] = lambda: None
         self._sizes = sizes or ()
         self._submitted_at = time.monotonic_ns()
         self._contexts: dict[int, Work] = {}
 
     def is_cancelled(self, index: int) -> bool:
-        """Implements `palm.runtime.user_code.envelope.Cancellable`."""
-        return self.was_cancelled
+        """Implements `palm.runtime.user_code.envelope.Cancellable`, as the next three methods do."""
+        return self.notice >= Notice.CANCEL
+
+    def is_requested(self, index: int) -> bool:
+        return self.notice == Notice.REQUEST
+
+    def mark_seen(self, index: int) -> None:
+        self.has_seen_request |= self.is_requested(index)
+
+    def postpone_kill(self, index: int) -> bool:
+        self.is_cleaning_up = True
+        self.on_cleanup()
+        return True
 
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         raise AssertionError("the function runs in the worker process, which sends its own Progress")

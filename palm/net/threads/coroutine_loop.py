@@ -62,7 +62,7 @@ class CoroutineLoop:
         # The caller may be handling an earlier coroutine's outcome, in a copy of that coroutine's context.
         self._loop.call_soon_threadsafe(batch.start, context=Context())
 
-        def cancel(only: Callable[[int], bool] | None = None) -> None:
+        def cancel(only: Callable[[int, Any], bool] | None = None) -> None:
             with suppress(RuntimeError):  # the loop is closed, so there is nothing to cancel
                 self._loop.call_soon_threadsafe(batch.cancel, only)
 
@@ -107,9 +107,9 @@ class _Batch:
         self._active.add(self)
         loop.call_soon(self._on_started)
 
-    def cancel(self, only: Callable[[int], bool] | None) -> None:
+    def cancel(self, only: Callable[[int, Any], bool] | None) -> None:
         for task, index in self.tasks.items():
-            if only is None or only(index) and not task.cancelling():
+            if only is None or only(index, task) and not task.cancelling():
                 task.cancel()
 
     def _on_started(self) -> None:

@@ -9,16 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from palm.ports.child import Child
+from palm.ports.child import Child, Notice
+from palm.runtime.children.grace import Grace
 from palm.runtime.children.queue import ChildBatch
-
-NOTICE_CANCELLATION_NS = 300_000_000
-"""How long a cancelled function in a child process has to notice that, before it is killed or interrupted."""
-
-CLEANUP_NS = 5_000_000_000
-"""How long such a function may take to run its `finally` blocks if it has noticed. That cleanup often includes a
-request to a database or another server. A streaming generator that has its process to itself always gets this long.
-"""
 
 INTERRUPT_GRACE_NS = 10_000_000_000
 """How long a call may keep running after it was interrupted. After this time, the child process that runs the call gets
@@ -38,11 +31,10 @@ class ConcurrentCall:
     ) -> None:
         self.work = work
         self.interrupted_at: int | None = None
-        self.is_cleaning_up = False
+        self.grace = Grace()
         self._now = now
         self._started_at = now()
         self._on_end = on_end
-        self._cancelled_at: int | None = None
         messages = work.messages
         self.messages = [(group.batch.header.job, item) for group in messages for item in group.batch.sequences]
         self._cancel = child.start_call(work.function, messages, work.sizes, self._on_call_ended)
@@ -57,11 +49,11 @@ class ConcurrentCall:
         has been running since before the timestamp `long_call_cutoff`, also interrupt the call, once it has had time
         to stop by itself.
         """
-        if self._cancelled_at is None and self.interrupted_at is None and self.work.is_cancelled():
-            self._cancelled_at = self._now()
-            self._cancel(False)
-        grace_ns = CLEANUP_NS if self.is_cleaning_up else NOTICE_CANCELLATION_NS
-        if self._cancelled_at is not None and self._now() < self._cancelled_at + grace_ns:
+        if self.grace.cancelled_at is None and self.interrupted_at is None and (notice := self.work.notice()):
+            self._cancel(notice)
+            if notice == Notice.CANCEL:
+                self.grace.cancelled_at = self._now()
+        if self.grace.is_running(self._now()):
             return
         if self._started_at <= long_call_cutoff and not self.work.is_wanted(long_call_cutoff):
             self._interrupt()
@@ -69,7 +61,7 @@ class ConcurrentCall:
     def _interrupt(self) -> None:
         if self.interrupted_at is None:
             self.interrupted_at = self._now()
-            self._cancel(True)
+            self._cancel(Notice.INTERRUPT)
 
     def _on_call_ended(self, outcomes: Sequence[Any], took_ns: int) -> None:
         self._on_end(self)

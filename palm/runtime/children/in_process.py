@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NoReturn
 
-from palm.ports.child import CallEnded, CancelCall, ChildConfig, ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, ChildConfig, ChildMessages, Notice, Parent
 from palm.ports.host import Executor, Host
 from palm.runtime.children.server import ChildServer
 from palm.runtime.logs.ring import LogRing
@@ -43,7 +43,7 @@ class InProcessChild:
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         began, run = self._host.now(), partial(self._server.run, function)
-        call = [item for group in messages for item in self._server.items(group, lambda: False)]
+        call = [item for group in messages for item in self._server.items(group, lambda: Notice.NONE)]
 
         def on_ended(outcomes: list[Any]) -> None:
             ended(outcomes, self._host.now() - began)

@@ -15,9 +15,10 @@ from typing import Any
 
 from palm.core.backoff import Backoff
 from palm.core.message import Header, JobId
-from palm.ports.child import Child, ChildConfig, MarkCallback, ProgressCallback, StartChild
+from palm.ports.child import Child, ChildConfig, MarkCallback, Notice, ProgressCallback, StartChild
 from palm.ports.host import Host
-from palm.runtime.children.concurrent_call import CLEANUP_NS, NOTICE_CANCELLATION_NS, ConcurrentCall
+from palm.runtime.children.concurrent_call import ConcurrentCall
+from palm.runtime.children.grace import Grace
 from palm.runtime.children.queue import ChildBatch
 from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.logs.ring import RING, LogRing, store_record
@@ -244,9 +245,10 @@ class ChildPool:
                 self._check_concurrent_calls(member, long_call_cutoff)
             if member.work is not None and member.active_at <= now - RECLAIM_AFTER_NS:
                 member.withdraw_unstarted()
-                if member.cancelled_at is None and member.work.is_cancelled():
-                    member.cancelled_at = now
-                    member.child.cancel()
+                if member.grace.cancelled_at is None and (notice := member.work.notice()):
+                    member.child.cancel(notice)
+                    if notice == Notice.CANCEL:
+                        member.grace.cancelled_at = now
                 if (
                     member.active_at <= long_call_cutoff
                     and not member.work.is_wanted(long_call_cutoff)
@@ -383,15 +385,12 @@ class PooledChild:
         """Whether the child process runs only calls with `runs_to_completion`, and so is never given other work."""
         self.was_killed = False
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
-        self.cancelled_at: int | None = None
-        """The time at which the child process was notified that its current call is cancelled."""
-        self._is_cleaning_up = False
+        self.grace = Grace()
         self._streams: dict[tuple[JobId, int], ResultStream] = {}
         """The objects that receive the results that this child process streams, by job and message id."""
 
     def assign(self, work: ChildBatch) -> None:
-        self.work, self.active_at, self.cancelled_at = work, self._pool.now(), None
-        self._is_cleaning_up = False
+        self.work, self.active_at, self.grace = work, self._pool.now(), Grace()
         self._pool.watch_long_calls()
         self.child.submit(work.function, work.messages, work.sizes)
         work.on_assigned(self.kill)
@@ -407,13 +406,10 @@ class PooledChild:
             self._pool.on_last_call_ended(self)
 
     def is_stopping_by_itself(self, now: int) -> bool:
-        """Return whether the function was cancelled so recently that it may still stop by itself.
-
-        A generator stops at its next `yield`, and a function that waits for a nested call stops at once. Killing the
-        process instead would make the next call wait for a new process to start.
+        """Return whether the function was cancelled so recently that it may still stop by itself. Killing the process
+        instead would make the next call wait for a new process to start.
         """
-        grace_ns = CLEANUP_NS if self._streams or self._is_cleaning_up else NOTICE_CANCELLATION_NS
-        return self.cancelled_at is not None and now < self.cancelled_at + grace_ns
+        return self.grace.is_running(now, is_streaming=bool(self._streams))
 
     def withdraw_unstarted(self) -> None:
         """Take back the calls that this child process has not started, so that another child process can run them."""
@@ -471,9 +467,10 @@ class PooledChild:
                 self._streams.pop(message).end()
 
     def on_cleanup(self, header: Header, sequence: int) -> None:
-        self._is_cleaning_up = True
+        self.grace.cleaning_up_at = self._pool.now()
         for call in self.calls:
-            call.is_cleaning_up |= (header.job, sequence) in call.messages
+            if (header.job, sequence) in call.messages:
+                call.grace.cleaning_up_at = self._pool.now()
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         if name not in (FUNCTION_MARK, OVERHEAD_MARK):

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from palm.core.delivery.quarantine import is_poison, needs_isolation, suspect_room
 from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, metadata_for, select_messages
-from palm.ports.child import ChildMessages
+from palm.ports.child import ChildMessages, Notice
 from palm.ports.host import Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
@@ -457,9 +457,16 @@ class ChildBatch:
             self._queue.on_child_died(group, cause)
         self._queue.on_batch_done(self._is_isolated)
 
-    def is_cancelled(self) -> bool:
-        """Whether clients have cancelled every message of this batch that is not yet finished."""
-        return all(group.invocation.is_cancelled(index) for group in self._unfinished for index in group.indices)
+    def notice(self) -> Notice:
+        """Return the notice that holds for every message of this batch that is not yet finished."""
+        notice = Notice.CANCEL
+        for group in self._unfinished:
+            for index in group.indices:
+                if not group.invocation.is_cancelled(index):
+                    if not group.invocation.is_requested(index):
+                        return Notice.NONE
+                    notice = Notice.REQUEST
+        return notice
 
     def is_wanted(self, cutoff: int) -> bool:
         """Return whether the result of at least one unfinished message is still needed. A result is needed unless the

@@ -14,7 +14,7 @@ from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
-from palm.ports.child import ChildConfig, ChildMessages, ProgressCallback
+from palm.ports.child import ChildConfig, ChildMessages, Notice, ProgressCallback
 from palm.runtime.logs.ring import LogRing
 from palm.runtime.user_code.declarations.functions import (
     Function,
@@ -87,21 +87,31 @@ class _ParentStream:
 
 
 class _ChildInvocation(Invocation):
-    __slots__ = ("_is_cancelled", "_on_cleanup")
+    __slots__ = ("_notice", "_on_cleanup", "_is_cleaning_up")
 
     def __init__(
-        self, effect: Invoke, outcomes: Outcomes, is_cancelled: Callable[[], bool], on_cleanup: CleanupCallback
+        self, effect: Invoke, outcomes: Outcomes, notice: Callable[[], int], on_cleanup: CleanupCallback
     ) -> None:
         super().__init__(effect, outcomes)
-        self._is_cancelled = is_cancelled
-        self._on_cleanup: CleanupCallback | None = on_cleanup
+        self._notice = notice
+        self._on_cleanup = on_cleanup
+        self._is_cleaning_up = False
 
     def is_cancelled(self, index: int) -> bool:
-        if not self._is_cancelled():
+        if self._notice() < Notice.CANCEL:
             return False
-        if (on_cleanup := self._on_cleanup) is not None:
-            self._on_cleanup = None
-            on_cleanup(self.effect.batch.header, self.effect.batch.sequences[index])
+        return self._is_cleaning_up or self.postpone_kill(index)
+
+    def is_requested(self, index: int) -> bool:
+        return self._notice() == Notice.REQUEST
+
+    def mark_seen(self, index: int) -> None:
+        if self.is_requested(index):
+            self.seen = {index, *self.seen}
+
+    def postpone_kill(self, index: int) -> bool:
+        self._is_cleaning_up = True
+        self._on_cleanup(self.effect.batch.header, self.effect.batch.sequences[index])
         return True
 
 
@@ -153,7 +163,11 @@ class ChildServer:
     def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
         """Call the named function once with these messages, and return an outcome for each message."""
         if self.options[function].name_of is None:
-            return self._runners[function].run(items)
+            outcomes = self._runners[function].run(items)
+            for position, item in enumerate(items):
+                if item.invocation.seen:
+                    outcomes[position] = item.invocation.outcome_after_request(item.index, outcomes[position])
+            return outcomes
         effect = items[0].invocation.effect
         payload: Any = effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
         if effect.invoke_id == _QUESTION:
@@ -169,13 +183,13 @@ class ChildServer:
             options = replace(options, retry_on=(TimeoutError,) * options.retries_timeouts)
         return pickle.dumps((options, extra))
 
-    def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
+    def items(self, messages: ChildMessages, notice: Callable[[], int]) -> list[RunningMessage]:
         """Convert messages from the parent process to `RunningMessage` objects. Each deadline is computed by adding the
         message's remaining time to the current time.
 
-        The `is_cancelled` callback returns whether the parent process has cancelled the current call.
+        The `notice` callback returns the `Notice` that the parent process has given the current call.
         """
         invoke_id, batch = messages
         expires = None if batch.remaining is None else self._outcomes.now() + batch.remaining
-        invocation = _ChildInvocation(Invoke(invoke_id, batch, expires), self._outcomes, is_cancelled, self._on_cleanup)
+        invocation = _ChildInvocation(Invoke(invoke_id, batch, expires), self._outcomes, notice, self._on_cleanup)
         return [RunningMessage(invocation, index, batch.tries + 1) for index in range(len(batch))]

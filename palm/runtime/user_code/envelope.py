@@ -23,6 +23,11 @@ from palm.wire.metadata import MAX_PROGRESS_BYTES, decode_progress, metadata_of
 from palm.wire.source_record import Record, decode_record
 from palm.wire.streams import Request
 
+CLEANUP_NS = 5_000_000_000
+"""How long a child process or an asynchronous generator may take to clean up after a cancellation. That often includes
+a request to a database or another server.
+"""
+
 
 class Cancellable(Protocol):
     """The part of `Invocation` that a running function uses to check for cancellation, and to report progress."""
@@ -30,6 +35,20 @@ class Cancellable(Protocol):
     def is_cancelled(self, index: int) -> bool: ...
 
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None: ...
+    def is_requested(self, index: int) -> bool: ...
+
+    def mark_seen(self, index: int) -> None: ...
+
+    def postpone_kill(self, index: int) -> bool: ...
+
+
+class Wait(Struct, eq=False):
+    """A nested call of a coroutine function."""
+
+    on_request: Callable[[Any], None]
+    """Asks the call to stop. The argument is the function's asyncio task."""
+    on_interrupt: Callable[[], None] | None
+    """Cancels the call, if the cancellation of that task does not."""
 
 
 class Work(Struct):
@@ -59,10 +78,12 @@ class Work(Struct):
     stream_request: Request | None = None
     """The events in the current message, while a `KeyedServer` or `WindowedServer` handles one of them."""
     event_index: int = 0
-    waits: dict[object, Callable[[], None] | None] | None = None
-    """For a coroutine, the nested calls and generator steps that are in progress. The coroutine is cancelled together
-    with its message only while there are any.
-    """
+    waits: dict[Wait, None] | None = None
+    """For a coroutine, the nested calls that are in progress and have not been told of a cancellation."""
+    is_generating: bool = False
+    """Whether the function is an asynchronous generator that may yield more, and is not yet due to be cancelled."""
+    idle_timer: Any = None
+    """The asyncio timer that cancels such a generator."""
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
     progress: dict[int, bytes] | None = None
@@ -76,25 +97,62 @@ class Work(Struct):
     def is_cancelled(self) -> bool:
         return self.invocation is not None and self.invocation.is_cancelled(self.index)
 
-    def begin_wait(self, on_interrupt: Callable[[], None] | None = None) -> Callable[[], object]:
-        """Add a wait to `waits`, and return the thread-safe function that removes it. A wait that begins after the
-        cancellation is clean-up, and is not added.
+    def is_over(self, index: int) -> bool:
+        """Whether nobody will receive the message's result. After a mere request to stop, somebody does."""
+        if self.invocation is not None and self.invocation.is_cancelled(index):
+            return True
+        if self.together:
+            return all(other.status_if_unwanted() for other in self.together)
+        return self.expires is not None and self.now() >= self.expires
+
+    def time_left(self) -> tuple[float | None, float | None]:
+        """Return the seconds until the deadline that the user has set, and until the first caller stops waiting because
+        of that deadline or its timeout. Each is None without such a limit, and 0 once it has passed.
         """
+        if self.expires is None:
+            return None, None
+        if self.together:
+            deadlines, patiences = zip(*(other.time_left() for other in self.together), strict=True)
+            return None if None in deadlines else max(deadlines), max(patiences)
+        left_s, overtime_s = (self.expires - self.now()) / 1e9, self.batch.header.overtime_s
+        patience_s = max(0.0, left_s - (overtime_s or 0))
+        if overtime_s is None:
+            return patience_s, patience_s
+        lag_ns = metadata_of(self.batch, self.index).deadline_lag_ns if self.batch.metadata else 0
+        return max(0.0, left_s + lag_ns / 1e9) if lag_ns else None, patience_s
+
+    def begin_wait(
+        self, on_request: Callable[[Any], None], on_interrupt: Callable[[], None] | None = None
+    ) -> Callable[[], object]:
+        """Add a nested call to `waits`, and return the thread-safe function that removes it."""
         if self.waits is None:
             self.waits = {}
-        token = object()
-        if not self.is_cancelled():
-            self.waits[token] = on_interrupt
-        return partial(self.waits.pop, token, None)
+        self.waits[wait := Wait(on_request, on_interrupt)] = None
+        return partial(self.waits.pop, wait, None)
 
-    def take_interrupt(self) -> bool:
-        """Return whether the coroutine must be cancelled now. The answer is True at most once."""
-        if not self.waits or not self.is_cancelled():
+    def take_interrupt(self, task: Any, cancellable: bool | None) -> bool:
+        """Pass a cancellation on to the coroutine's calls, and return whether its asyncio `task` must be cancelled now.
+
+        Each call is told once, and the answer is True at most once.
+        """
+        assert self.invocation is not None, "a running coroutine has one"
+        is_cancelled = self.invocation.is_cancelled(self.index)
+        if not (is_cancelled or self.invocation.is_requested(self.index)):
             return False
-        waits, self.waits = self.waits.copy(), None
-        for on_interrupt in filter(None, waits.values()):
-            on_interrupt()
-        return True
+        waits, self.waits = list(self.waits or ()), None
+        is_idle_generator = is_cancelled and self.is_generating
+        if is_cancelled:
+            self.is_generating = False
+        if cancellable and (waits or is_idle_generator):
+            self.invocation.mark_seen(self.index)
+            for on_interrupt in filter(None, (wait.on_interrupt for wait in waits)):
+                on_interrupt()
+            return True
+        for wait in waits if cancellable is None else ():
+            wait.on_request(task)
+        if is_idle_generator:
+            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, lambda: task.cancelling() or task.cancel())
+        return False
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,
@@ -122,6 +180,19 @@ class _AllOf(Struct):
     def report_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         if (invocation := self.works[0].invocation) is not None:  # all report to the same place
             invocation.report_progress(fence, stage, value)
+
+    def is_requested(self, index: int) -> bool:
+        return all(one.is_requested(own) or one.is_cancelled(own) for one, own in self._messages())
+
+    def mark_seen(self, index: int) -> None:
+        for invocation, own_index in self._messages():
+            invocation.mark_seen(own_index)
+
+    def postpone_kill(self, index: int) -> bool:
+        return any(invocation.postpone_kill(own_index) for invocation, own_index in self._messages())
+
+    def _messages(self) -> list[tuple[Cancellable, int]]:
+        return [(work.invocation, work.index) for work in self.works if work.invocation is not None]
 
 
 def batch_work(works: Sequence[Work], current: Work) -> Work:
@@ -243,8 +314,7 @@ class Envelope:
 
         In a function with `batch`, `self.message.deadline_s` is the latest deadline of the batch.
         """
-        expires = self._work.expires
-        return None if expires is None else max(0, expires - self._work.now()) / 1e9
+        return self._work.time_left()[1]
 
     @property
     def cancelled(self) -> bool:
@@ -253,11 +323,15 @@ class Envelope:
         The result is no longer needed if the job was cancelled, if its client has exited, or if the message's deadline
         or the function's timeout has passed. A long-running function should poll this property and return early when it
         becomes true. In a function with `batch`, `self.message.cancelled` is true only if no result is needed.
+
+        It also becomes true in a nested call if the function that is waiting for the call is cancelled. If you have
+        read it then, your result may be partial, so that function gets `JobCancelled` instead.
         """
-        work = self._work
-        is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
-        is_batch_over = bool(work.together) and all(other.status_if_unwanted() for other in work.together)
-        return is_unwanted or is_batch_over or self.deadline_s == 0
+        invocation = self._work.invocation
+        if invocation is not None and invocation.is_requested(self._index):
+            invocation.mark_seen(self._index)
+            return True
+        return self._work.is_over(self._index)
 
     @property
     def progress(self) -> Any:

@@ -41,15 +41,9 @@ class ErrorLog:
         `location` is the source location of the exception. `tries` is the number of the attempt that failed, and
         `max_tries` is the maximum number of attempts.
         """
-        now, key = self._now(), (failure.function, failure.kind, location, tries == max_tries)
-        logged_at, repeats = self._last_logged.get(key, (None, 0))
-        if logged_at is not None and now - logged_at < REPEAT_INTERVAL_NS:
-            self._last_logged[key] = logged_at, repeats + 1
+        repeats_text = self._count((failure.function, failure.kind, location, tries == max_tries))
+        if repeats_text is None:
             return
-        if len(self._last_logged) >= MAX_LOCATIONS:
-            self._last_logged.clear()
-        self._last_logged[key] = now, 0
-        repeats_text = f", {repeats} more times since this was last logged" if repeats else ""
         traceback_text = printable_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
         message_text, extra = _describe_current_message(self._reduces and failure.function not in ("key", "map"))
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
@@ -69,6 +63,23 @@ class ErrorLog:
                 traceback_text  # formatters print this, which has no control characters and none of PALM's frames
             )
             LOG.handle(record)
+
+    def log_stopped(self, failure: Failure) -> None:
+        """Log that a function's result was replaced because it had seen a request to stop."""
+        if (repeats_text := self._count((failure.function, failure.kind, "", True))) is not None:
+            LOG.warning("%s; its caller gets JobCancelled%s", failure.text, repeats_text)
+
+    def _count(self, key: tuple[str, str, str, bool]) -> str | None:
+        """Count an error. Return None if it was logged recently, and otherwise a text about its repeats."""
+        now = self._now()
+        logged_at, repeats = self._last_logged.get(key, (None, 0))
+        if logged_at is not None and now - logged_at < REPEAT_INTERVAL_NS:
+            self._last_logged[key] = logged_at, repeats + 1
+            return None
+        if len(self._last_logged) >= MAX_LOCATIONS:
+            self._last_logged.clear()
+        self._last_logged[key] = now, 0
+        return f", {repeats} more times since this was last logged" if repeats else ""
 
 
 def _describe_current_message(is_reducing: bool) -> tuple[str, dict[str, object]]:

@@ -66,6 +66,7 @@ class Options:
     """
     rate: float = 0.0
     """The maximum number of calls per second across all instances, or 0 for no limit."""
+    cancellable: bool | None = None
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
 
@@ -114,6 +115,7 @@ def function(
     process: bool = False,
     callers: Collection[str] | None = None,
     rate: str | None = None,
+    cancellable: bool | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -133,6 +135,7 @@ def function(
     process: bool = False,
     callers: Collection[str] | None = None,
     rate: str | None = None,
+    cancellable: bool | None = None,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
@@ -142,8 +145,8 @@ def function(
     a numpy array with one row per message.
 
     With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
-    within a second. A generator whose results are being streamed gets five seconds to clean up. The first child may
-    take any time to start. A later one is replaced after three times the slowest startup so far, but at least 30
+    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. The first child
+    may take any time to start. A later one is replaced after three times the slowest startup so far, but at least 30
     seconds.
 
     Args:
@@ -176,6 +179,9 @@ def function(
             the cluster's operators may always call the function. This option has no effect unless secure mode is on.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
             gets an equal share of the limit, and spaces its calls evenly.
+        cancellable: What happens to nested calls when the caller leaves. By default they run to their end, but those
+            that the function is waiting for see `self.message.cancelled`. With True, they are cancelled, and the
+            function is interrupted while it waits for one. With False, they are not told.
 
     Returns:
         The method itself, with the options attached.
@@ -206,6 +212,8 @@ def function(
             raise BadRequest(f"function {name!r}: codec is {codec!r}; expected one of {', '.join(map(repr, CODECS))}")
         if at_most_once and retries:
             raise BadRequest(f"function {name!r} has at_most_once and retries={retries}: use only one of them")
+        if cancellable is not None and not isinstance(cancellable, bool):
+            raise BadRequest(f"function {name!r}: cancellable is {cancellable!r}; expected True, False or None")
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not kinds or not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
             raise BadRequest(f"function {name!r}: retry_on is {retry_on!r}; expected one or more exception types")
@@ -230,6 +238,7 @@ def function(
                 else tuple(check_name("caller", caller) for caller in callers)
             ),
             rate=0.0 if rate is None else calls_per_second(name, rate),
+            cancellable=cancellable,
             rpc=options_of(decorated).rpc,
         )
         if options.max_backoff_ns < options.backoff_ns:

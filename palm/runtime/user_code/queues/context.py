@@ -35,8 +35,8 @@ class CallQueue(Protocol):
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """Cancel those messages of the given batches that have not started and are no longer needed.
 
-        The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed. Also cancel the
-        coroutines for which `Invocation.take_interrupt` returns True.
+        The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed. Also tell the
+        running coroutines, with `Invocation.take_interrupt`.
         """
         ...
 
@@ -69,4 +69,6 @@ class CallContext:
         """
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None
+        if effect.batch.header.overtime_s is not None:
+            return None  # a caller's timeout is only a request
         return max(0, effect.expires - self.host.now()) + CANCEL_DELAY_NS

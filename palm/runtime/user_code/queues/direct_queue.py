@@ -7,6 +7,7 @@ message.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any
 
 from palm.core.effect import Invoke
@@ -43,7 +44,7 @@ class DirectQueue:
             if call.cancel is None:
                 call.withdraw()
             else:  # coroutines all begin at once
-                call.cancel(call.take_interrupt)
+                call.cancel(partial(call.take_interrupt, self.runner.cancellable))
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
         invocation.abandoned = range(len(invocation.effect.batch))

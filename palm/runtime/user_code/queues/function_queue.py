@@ -125,8 +125,10 @@ class FunctionQueue:
                 cancelled += call.items
         for item in cancelled:
             self._report(item, Status.CANCELLED)
-        abandoned = (call for call in self._coroutines if any(item.is_abandoned for item in call.items))
-        for interrupt in dict.fromkeys(map(self._coroutines.__getitem__, abandoned)):
+        affected = (
+            call for call in self._coroutines if any(item.is_abandoned or item.is_requested for item in call.items)
+        )
+        for interrupt in dict.fromkeys(map(self._coroutines.__getitem__, affected)):
             interrupt()
 
     # -- starting calls -----------------------------------------------------------------------------------------------
@@ -193,9 +195,9 @@ class FunctionQueue:
             executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._submitted[-1]))
 
     def _start_coroutines(self, calls: list[_Call]) -> None:
-        def take_interrupt(index: int) -> bool:
-            call = calls[index]
-            return call in self._coroutines and any(item.invocation.take_interrupt(item.index) for item in call.items)
+        def take_interrupt(index: int, task: object) -> bool:
+            items = calls[index].items if calls[index] in self._coroutines else ()
+            return any(item.invocation.take_interrupt(self._options.cancellable, item.index, task) for item in items)
 
         limit = None if self._is_batched else self._context.time_limit(calls[0].items[0].invocation.effect)
         cancel = self._context.executor.execute_async(self._run_async, calls, partial(self._on_return, calls), limit)

@@ -7,6 +7,8 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Split, Status
+from palm.runtime.user_code.declarations.functions import method_name_for
+from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.early_results import EarlyResults
 from palm.runtime.user_code.results.outcomes import Outcomes
@@ -24,6 +26,8 @@ class Invocation:
         "unfinished",
         "abandoned",
         "unwanted",
+        "requested",
+        "seen",
         "timed_out",
         "coroutines",
         "streams",
@@ -41,6 +45,10 @@ class Invocation:
         """Messages that must not start, because they were cancelled or returned to their sender."""
         self.unwanted: Collection[int] = ()
         """Messages whose result is no longer needed, even if they have started."""
+        self.requested: Collection[int] = ()
+        """Messages whose caller has asked their function to stop, but is still waiting for it."""
+        self.seen: Collection[int] = ()
+        """Those of them whose function has learned of the request, and so may return a partial result."""
         self.timed_out: Collection[int] = ()
         """Messages whose function has exceeded its timeout."""
         self.coroutines: dict[int, Work] = {}
@@ -83,10 +91,40 @@ class Invocation:
         """Whether the result of this message is no longer needed. Called on the thread that runs user code."""
         return index in self.unwanted
 
-    def take_interrupt(self, index: int) -> bool:
+    def is_requested(self, index: int) -> bool:
+        """Whether this message is in `requested`. Called on the thread that runs user code."""
+        return index in self.requested
+
+    def mark_seen(self, index: int) -> None:
+        """Add this message to `seen`, if there is a request for it. Called on the thread that runs user code."""
+        if self.is_requested(index):
+            assert isinstance(self.seen, set), "created before the request, because threads may race here"
+            self.seen.add(index)
+
+    def postpone_kill(self, index: int) -> bool:
+        """Restart the time for cleaning up, and return True, if the function runs in a child process."""
+        return False
+
+    def mark_requested(self, indices: Collection[int]) -> None:
+        """Ask the functions of these messages to stop. That cancels the messages of a `cancellable` function."""
+        if not self.requested:
+            self.seen = set()
+        self.requested = {*indices, *self.requested}
+        if options_of(self._outcomes.function(method_name_for(self.effect.batch.header))).cancellable:
+            self.abandoned = {*indices, *self.abandoned}
+            self.mark_unwanted(indices)
+
+    def outcome_after_request(self, index: int, outcome: Any) -> Any:
+        """Return the outcome, or a failure instead if a request to stop has had an effect on it."""
+        is_dropped = outcome in (Status.CANCELLED, Status.UNKNOWN_FATE) and index in self.unwanted
+        if index in self.seen or (is_dropped and index in self.requested):
+            return self._outcomes.stopped_failure(method_name_for(self.effect.batch.header), self.attempt(index))
+        return outcome
+
+    def take_interrupt(self, cancellable: bool | None, index: int, task: object) -> bool:
         """See `Work.take_interrupt`. Called on the thread that runs coroutines."""
         work = self.coroutines.get(index)
-        return work is not None and work.take_interrupt()
+        return work is not None and work.take_interrupt(task, cancellable)
 
 
 class LabelledInvocation(Invocation):

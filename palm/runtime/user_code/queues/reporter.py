@@ -21,6 +21,9 @@ OverdueCallback = Callable[[Invoke, Sequence[int], bool], None]
 with False once it has returned.
 """
 
+KEEP_REQUEST_NS = 2_000_000_000
+"""How long a request to stop waits for its message to start. The client repeats it ten times as often."""
+
 _ONLY_BYTES = {bytes}
 _STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retry: Status.BUSY}
 
@@ -44,10 +47,34 @@ class Reporter:
         indices.
         """
         self._timed_until = 0
+        self._requests: dict[tuple[JobId, int], int] = {}
+        """The messages whose functions were recently asked to stop, each with the time of its last request."""
 
     def add(self, name: str, invocation: Invocation) -> None:
         self.stats_of[name].in_flight += invocation.unfinished
         self.open.setdefault(invocation.effect.batch.header.job, {})[invocation] = None
+        if self._requests:
+            self._apply_requests(invocation)
+
+    def request_stop(self, job: JobId, sequences: Iterable[int]) -> list[Invocation]:
+        """Ask the functions of these messages to stop, now or when they start. Return the batches that are affected."""
+        if not self._requests:
+            self._host.call_at(self._host.now() + KEEP_REQUEST_NS, self._forget_requests)
+        self._requests.update(dict.fromkeys(((job, sequence) for sequence in sequences), self._host.now()))
+        return list(filter(self._apply_requests, self.open.get(job, ())))
+
+    def _apply_requests(self, invocation: Invocation) -> bool:
+        batch = invocation.effect.batch
+        asked = {index for index, item in enumerate(batch.sequences) if (batch.header.job, int(item)) in self._requests}
+        if new := asked.difference(invocation.requested):
+            invocation.mark_requested(new)
+        return bool(new)
+
+    def _forget_requests(self) -> None:
+        now = self._host.now()
+        self._requests = {message: at for message, at in self._requests.items() if at > now - KEEP_REQUEST_NS}
+        if self._requests:
+            self._host.call_at(now + KEEP_REQUEST_NS, self._forget_requests)
 
     def label_next(self, name: str, invocation: LabelledInvocation, label: str) -> FunctionStats:
         """Count the batch's next message under `label`, unless that is empty. Returns the message's statistics."""
@@ -60,6 +87,8 @@ class Reporter:
     def finish(self, invocation: Invocation, first: int, outcomes: list[Any]) -> None:
         """Report the outcomes of consecutive messages now, starting at index `first`."""
         sequences = invocation.effect.batch.sequences[first : first + len(outcomes)]
+        if invocation.requested:
+            outcomes = list(map(invocation.outcome_after_request, range(first, first + len(outcomes)), outcomes))
         self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes), len(outcomes)))
 
     def finish_soon(self, invocation: Invocation, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
@@ -106,6 +135,8 @@ class Reporter:
                 invocation.ended(indices, outcomes)
                 continue
             effect = invocation.effect
+            if invocation.requested:
+                outcomes = list(map(invocation.outcome_after_request, indices, outcomes))
             if isinstance(invocation, LabelledInvocation):
                 for index, outcome in zip(indices, outcomes, strict=True):
                     event = finished(effect, [effect.batch.sequences[index]], [outcome])

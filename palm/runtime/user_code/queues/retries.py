@@ -40,7 +40,7 @@ class Retries:
             delay = self._backoff.delay_ns(tries, self._host.rng(f"retry/{self._name}", self._draws).random())
         else:
             delay = round(raised.delay_s * 1e9)
-        if effect.expires is not None and now + delay >= effect.expires:
+        if effect.expires is not None and delay >= effect.batch.header.without_overtime(effect.expires - now):
             text = f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more"
             return _with_tries(failure, tries, text)
         self._stats.record_retry(failure, now, now + delay, tries)

@@ -13,7 +13,7 @@ from typing import Any
 
 from palm.core.message import Status
 from palm.errors import StartFailed
-from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, ChildMessages, Notice, Parent
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
@@ -41,15 +41,15 @@ class SimChild:
         self._make = make
         self._exit_reason = "was killed"
         self._not_started = self._unfinished = self._reported_at = 0
-        self._is_cancelled = False
+        self._notice = Notice.NONE
         self._executor = host.executor("child")
         parent_host.attach(host)
         host.on_crash(lambda dead: parent_host.call_soon(lambda: parent.on_died(self._exit_reason)))
         host.call_at(host.now() + START_TIME_NS, partial(host.stacks.start, self._begin))  # a constructor may block
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        items = iter([item for group in messages for item in self._server.items(group, lambda: self._is_cancelled)])
-        self._is_cancelled = False
+        items = iter([item for group in messages for item in self._server.items(group, lambda: self._notice)])
+        self._notice = Notice.NONE
         calls = [list(islice(items, size)) for size in sizes] if sizes else [[item] for item in items]
         self._not_started = len(calls)
         self._unfinished = len(calls)
@@ -60,18 +60,18 @@ class SimChild:
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
-        began, cancellations = self._host.now(), list[bool]()
-        call = [item for group in messages for item in self._server.items(group, lambda: bool(cancellations))]
+        began, notices = self._host.now(), {Notice.NONE}
+        call = [item for group in messages for item in self._server.items(group, lambda: max(notices))]
         run = partial(self._server.run, function)
         self._executor.execute_in_threads(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
-        return cancellations.append
+        return notices.add
 
     def withdraw_unstarted(self) -> int:
         count, self._not_started = self._not_started, 0
         return count
 
-    def cancel(self) -> None:
-        self._is_cancelled = True
+    def cancel(self, notice: Notice) -> None:
+        self._notice = max(self._notice, notice)
 
     def kill(self) -> None:
         self._host.crash()

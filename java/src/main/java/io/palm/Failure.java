@@ -18,6 +18,8 @@ import java.util.concurrent.TimeUnit;
 final class Failure {
     /** The kind that reports an invalid payload, rather than an error in the function. */
     private static final String BAD_PAYLOAD = "palm.BadPayload";
+    /** The failure of a call that has seen a request to stop. See Cancel in protos/worker.proto. */
+    static final byte[] STOPPED = stopped();
 
     private Failure() {}
 
@@ -58,6 +60,11 @@ final class Failure {
             .text(2, text)
             .text(3, trace.toString())
             .flag(4, mayRetry && options.retries() > 0);
+        return Arrays.copyOf(failure.data(), failure.size());
+    }
+
+    private static byte[] stopped() {
+        Writer failure = new Writer().text(1, "palm.Stopped");
         return Arrays.copyOf(failure.data(), failure.size());
     }
 }

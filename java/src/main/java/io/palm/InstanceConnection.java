@@ -79,7 +79,8 @@ final class InstanceConnection {
             return answer.get();
         } catch (InterruptedException interrupted) {
             Thread.currentThread().interrupt();
-            if (Palm.isCancelled()) {
+            Work work = Work.CURRENT.get();
+            if (work != null && work.isCancelled) {
                 throw new PalmException.JobCancelled("the call was interrupted, because its result is no longer needed", false);
             }
             return answer.join();

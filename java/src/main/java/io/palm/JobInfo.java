@@ -20,6 +20,7 @@ final class JobInfo {
     byte[] task = {};
     /** The task's last progress, as JSON. Each task has a JobInfo of its own. */
     byte[] progress = {};
+    long overtimeSeconds;
     private String id = "";
     private Long idOffset;
 
@@ -47,6 +48,7 @@ final class JobInfo {
                 case 10 -> idOffset = reader.signedNumber();
                 case 11 -> task = reader.bytes();
                 case 12 -> progress = reader.bytes();
+                case 13 -> overtimeSeconds = reader.number();
                 default -> { } // added by a later release
             }
         }

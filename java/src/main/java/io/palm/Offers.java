@@ -47,6 +47,9 @@ final class Offers {
             .flag(10, function.mayReturnNothing)
             .number(11, (long) (options.maxBackoff() * 1e6))
             .text(12, options.rate());
+        for (boolean cancellable : options.cancellable()) {
+            encoded.entry(13, cancellable ? 1 : 0);
+        }
         return List.of(options.callers()).contains(PalmFunction.ALL) ? encoded : encoded.message(8, texts(1, options.callers()));
     }
 

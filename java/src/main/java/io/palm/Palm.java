@@ -85,10 +85,13 @@ public final class Palm {
         return returns.decodeResult(answer.count() == 0 ? answer.values().get(0) : null);
     }
 
-    /** Returns whether the result of the current call is no longer needed. A long function can poll this. */
+    /**
+     * Returns whether the result of the current call is no longer needed. A long function can poll this. Once it has
+     * returned true in a nested call, the waiting function gets {@code JobCancelled} instead of the result.
+     */
     public static boolean isCancelled() {
         Work work = Work.CURRENT.get();
-        return work != null && work.isCancelled;
+        return work != null && work.pollCancellation();
     }
 
     /**

@@ -61,6 +61,13 @@ public @interface PalmFunction {
     /** The limit on calls across all instances, such as {@code "50/s"}, {@code "600/min"} or {@code "1000/h"}. */
     String rate() default "";
 
+    /**
+     * What happens to nested calls when the caller leaves. By default they run to their end, but one that the function
+     * is waiting for sees {@link Palm#isCancelled}. With {@code cancellable = true}, that call is cancelled and throws
+     * {@code JobCancelled}. With {@code cancellable = false}, it is not told.
+     */
+    boolean[] cancellable() default {};
+
     /** The servers and clients that may call the function in a secure cluster. */
     String[] callers() default {ALL};
 

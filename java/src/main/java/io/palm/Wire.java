@@ -95,6 +95,10 @@ final class Wire {
             return size;
         }
 
+        void truncate(int newSize) {
+            size = newSize;
+        }
+
         byte[] data() {
             return data;
         }

@@ -19,6 +19,9 @@ final class Work {
     long number;
     boolean isConcurrent;
     volatile boolean isCancelled;
+    /** Whether the caller has asked the function to stop, and whether the function has seen that. */
+    volatile boolean isRequested;
+    private boolean hasSeenRequest;
     /** The thread of a running concurrent call, and whether it should be interrupted. */
     private Thread thread;
     private boolean isInterrupted;
@@ -78,12 +81,25 @@ final class Work {
         }
         if (hasTime) {
             CURRENT.set(this);
+            int sizeBefore = outcomes.size();
             function.call(payloads.subList(first, end), areJoined, outcomes);
+            if (hasSeenRequest) { // the results may be partial
+                outcomes.truncate(sizeBefore);
+                for (int i = first; i < end; i++) {
+                    Function.writeOutcome(outcomes, Function.FAILED, Failure.STOPPED);
+                }
+            }
             return;
         }
         for (int i = first; i < end; i++) {
             Function.writeOutcome(outcomes, Function.EXPIRED, new byte[0]);
         }
+    }
+
+    /** Tells the function whether it may stop. */
+    boolean pollCancellation() {
+        hasSeenRequest = isRequested;
+        return hasSeenRequest || isCancelled;
     }
 
     /** Returns the messages of the current call. They are created lazily, because most functions never use them. */
@@ -142,6 +158,7 @@ final class Work {
     private Message message(int i) {
         JobInfo job = job(i);
         List<Integer> part = parts.isEmpty() ? List.of() : parts.get(i);
+        long leftNanos = leftNanos(i, startedAt);
         return new Message(
             job.client,
             job.number,
@@ -150,7 +167,7 @@ final class Work {
             job.stage,
             attempts.length == 0 ? 1 : (int) attempts[i],
             tries.length == 0 ? 1 : (int) tries[i],
-            leftNanos(i, startedAt),
+            leftNanos < 0 ? -1 : Math.max(0, leftNanos - job.overtimeSeconds * 1_000_000_000),
             job.trace,
             job.session,
             job.messageId(sequences[i], part),

@@ -157,6 +157,12 @@ final class Worker {
             switch (cancel.field) {
                 case 1 -> work = unfinished.get(cancel.number());
                 case 2 -> interrupts = cancel.number() != 0;
+                case 3 -> {
+                    Work requested = unfinished.get(cancel.number());
+                    if (requested != null) {
+                        requested.isRequested = true;
+                    }
+                }
                 default -> { } // added by a later release
             }
         }

@@ -1,0 +1,74 @@
+"""Passes a message's cancellation on to the nested calls that its function is waiting for.
+
+By default, such a call gets a request to stop, which its own function may ignore. If the waiting function is
+`cancellable`, the call is cancelled. A call that starts after the cancellation is clean-up, and gets neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextvars import ContextVar
+from typing import Any
+
+from msgspec import Struct
+
+from palm.messaging.origin import Origin, Stop
+from palm.runtime.user_code.declarations.functions import method_name_for
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
+from palm.server.awaited_tasks import is_awaited_by, tasks_in_threads
+
+ORIGIN: ContextVar[Origin | None] = ContextVar("palm.origin", default=None)
+"""The origin of the latest nested call in this context."""
+
+_CALLING_MODULES = ("palm.runtime.user_code.runner", "palm.runtime.user_code.queues.", "palm.server.answers")
+"""The modules that call functions, or make the calls of functions in other languages."""
+
+
+class BlockingWait(Struct):
+    """The `Origin.watch` of a blocking call. It is polled, because the function may run in a child process."""
+
+    server: object
+    work: Work
+    invocation: Cancellable
+    index: int
+    cancelled_at: int | None = None
+
+    def __call__(self) -> Stop | None:
+        invocation, index = self.invocation, self.index
+        is_cancelled = invocation.is_cancelled(index)
+        if not (is_cancelled or invocation.is_requested(index)):
+            return None
+        cancellable = cancellable_of(self.server, self.work)
+        if cancellable:
+            return Stop.CANCEL
+        if is_cancelled and invocation.postpone_kill(index):
+            # The process will be killed, so the wait must end in time for the function's `finally` blocks.
+            self.cancelled_at = self.cancelled_at or self.work.now()
+            if self.work.now() >= self.cancelled_at + CLEANUP_NS:
+                return Stop.CANCEL
+        return Stop.REQUEST if cancellable is None and _is_on_functions_thread() else None
+
+
+def cancellable_of(server: object, work: Work) -> bool | None:
+    """Return the option `cancellable` of the function that handles this message."""
+    method: Any = getattr(server, method_name_for(work.batch.header), None)
+    return options_of(method).cancellable
+
+
+def request_if_awaited(origin: Origin, task: asyncio.Task[Any] | None, function: asyncio.Task[Any]) -> None:
+    """Ask a coroutine's call to stop, unless it is shared or in the background. `task` is None in a thread."""
+    if task is None:
+        in_threads = tasks_in_threads(function.get_loop())
+        task = next((waiter for waiter, context in in_threads if context and context.get(ORIGIN) is origin), None)
+    if is_awaited_by(task, function):
+        origin.request_stop()
+
+
+def _is_on_functions_thread() -> bool:
+    """Whether the function itself is making this call, rather than a thread that it has started."""
+    frame: Any = sys._getframe()
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith(_CALLING_MODULES):
+        frame = frame.f_back
+    return frame is not None

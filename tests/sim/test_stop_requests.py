@@ -1,0 +1,192 @@
+"""A cancellation reaches nested calls as a request. `tests/released` compares many more such programs with releases."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+
+import pytest
+
+import palm
+from palm.errors import BadRequest, DeadlineExpired, JobCancelled, PalmError
+from palm.testing import simulate
+
+EVENTS: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def forget() -> None:
+    EVENTS.clear()
+
+
+class Back(palm.RegisteredServer):
+    def sleeps(self, seconds: float) -> str:
+        time.sleep(seconds)
+        return "whole"
+
+    def polls(self, seconds: float) -> str:
+        for _ in range(round(10 * seconds)):
+            if self.message.cancelled:
+                return "partial"
+            time.sleep(0.1)
+        return "whole"
+
+    @palm.function(process=True)
+    def polls_in_child(self, seconds: float) -> str:
+        return Back.polls(self, seconds)
+
+    @palm.function(batch=4)
+    def polls_in_batch(self, seconds: list[float]) -> list[str]:
+        return [Back.polls(self, seconds[0])] * len(seconds)
+
+    def hides_the_error(self, seconds: float) -> str:
+        try:
+            return self.call("leaf.polls", seconds, returns=str)
+        except JobCancelled:
+            return "partial"
+
+    @palm.function(cancellable=True)
+    async def agrees(self, seconds: float) -> str:
+        return await self.acall("leaf.sleeps", seconds, returns=str)
+
+    @palm.function(cancellable=False)
+    def protects(self, seconds: float) -> str:
+        return self.call("leaf.polls", seconds, returns=str)
+
+    def time_left(self, seconds: float) -> float:
+        return self.message.deadline_s
+
+
+class Parts(palm.ScatterGatherServer):
+    partial = "show"
+
+    def scatter(self, seconds):
+        yield from [b"0", seconds]
+
+    def polls(self, seconds: float) -> str:
+        return Back.polls(self, seconds)
+
+    def gather(self, results):
+        return b"partial"
+
+
+class Front(palm.RegisteredServer):
+    async def calls(self, route: str) -> None:
+        await self._note(self.acall(route, 3, returns=str))
+
+    async def waits(self, how: str) -> None:
+        call = self._note(self.acall("back.polls", 3, returns=str)) if how != "to_thread" else None
+        if how == "gather":
+            await asyncio.gather(call)
+        elif how == "wait_for":
+            await asyncio.wait_for(call, 30)
+        elif how == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(call)
+        elif how == "to_thread":
+            await self._note(asyncio.to_thread(self.call, "back.polls", 3, returns=str))
+        elif how == "gather of a task":
+            await asyncio.gather(asyncio.create_task(call))
+        else:
+            self.kept = {"task": asyncio.create_task, "kept gather": asyncio.gather}[how](call)
+            await self.kept
+
+    async def queues(self, route: str) -> None:
+        await asyncio.gather(self.calls("back.sleeps"), self.calls(route))
+
+    async def cleans_up(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await self._note(self.acall("back.sleeps", 0, returns=str))
+
+    async def asks_for_time(self, seconds: float) -> float:
+        return await self.acall("back.time_left", seconds, returns=float)
+
+    async def idles(self, seconds: float) -> AsyncIterator[str]:
+        await asyncio.sleep(seconds)
+        EVENTS.append("whole")
+        yield "item"
+
+    @palm.function(process=True)
+    def child(self, seconds: float) -> None:
+        try:
+            EVENTS.append(self.call("back.sleeps", seconds, returns=str))
+        finally:
+            EVENTS.append("clean-up " + self.call("leaf.sleeps", 4, returns=str))
+
+    async def _note(self, call) -> None:
+        try:
+            EVENTS.append(await call)
+        except PalmError as error:
+            EVENTS.append(type(error).__name__)
+
+
+def leave(function: str, payload: object, *, then_s: float = 7, **limits: float) -> list[str]:
+    """Call a function, stop waiting after a second, and return the events."""
+    with simulate(Front, name="front", instances=1, seed=1) as sim:
+        sim.serve(Back, name="back")
+        sim.serve(Back, name="leaf")
+        if payload == "parts.polls":
+            sim.serve(Parts, name="parts", instances=2)
+        sim.let_servers_start()
+        with pytest.raises(palm.WaitTimeout if "timeout" in limits or not limits else DeadlineExpired):
+            sim.client().call(f"front.{function}", payload, **limits or {"timeout": 1})
+        sim.run(then_s)
+    return EVENTS
+
+
+@pytest.mark.parametrize(
+    "route",
+    ["back.polls", "back.polls_in_child", "back.polls_in_batch", "back.hides_the_error", "back.agrees", "parts.polls"],
+)
+def test_partial_result_is_replaced_and_logged(route: str, caplog) -> None:
+    assert leave("calls", route, then_s=1) == ["JobCancelled"]
+    assert f"{route} was cancelled" in caplog.text and " raised " not in caplog.text
+
+
+@pytest.mark.parametrize("route", ["back.sleeps", "back.protects"])
+def test_result_is_delivered_if_the_function_never_looks(route: str, caplog) -> None:
+    assert leave("calls", route, then_s=3) == ["whole"] and "cancelled" not in caplog.text
+
+
+@pytest.mark.parametrize("how", ["gather", "wait_for", "group", "to_thread", "task", "kept gather", "gather of a task"])
+def test_request_reaches_only_calls_that_nobody_else_can_wait_for(how: str) -> None:
+    is_private = how in ("gather", "wait_for", "group", "to_thread")
+    assert leave("waits", how, then_s=3) == ["JobCancelled" if is_private else "whole"]
+
+
+@pytest.mark.parametrize(("route", "outcome"), [("back.sleeps", "whole"), ("back.polls", "JobCancelled")])
+def test_queued_call_starts_and_sees_the_request(route: str, outcome: str) -> None:
+    assert leave("queues", route) == ["whole", outcome]
+
+
+@pytest.mark.parametrize(
+    ("limits", "outcome"),
+    [
+        ({"timeout": 1}, "whole"),
+        ({"timeout": 1, "deadline": 4}, "whole"),
+        ({"timeout": 1, "deadline": 2}, "DeadlineExpired"),
+        ({"deadline": 1}, "DeadlineExpired"),
+    ],
+)
+def test_only_a_deadline_forbids_clean_up(limits: dict[str, float], outcome: str) -> None:
+    assert leave("cleans_up", 3, then_s=3, **limits) == [outcome]
+
+
+def test_nested_function_knows_how_long_the_first_caller_waits() -> None:
+    with simulate(Front, name="front", instances=1, seed=1) as sim:
+        sim.serve(Back, name="back")
+        assert 2 < sim.client().call("front.asks_for_time", 0, timeout=3, returns=float) < 3.2
+
+
+@pytest.mark.parametrize(("seconds", "events"), [(5.5, ["whole"]), (6.5, [])])
+def test_async_generator_has_five_seconds_for_its_next_item(seconds: float, events: list[str]) -> None:
+    assert leave("idles", seconds) == events
+
+
+@pytest.mark.parametrize(("seconds", "events"), [(4, ["whole", "clean-up whole"]), (30, ["clean-up whole"])])
+def test_child_has_five_seconds_after_the_call_that_it_was_waiting_for(seconds: float, events: list[str]) -> None:
+    assert leave("child", seconds, then_s=10) == events
+
+
+def test_option_must_be_a_boolean() -> None:
+    with pytest.raises(BadRequest, match="cancellable is 'no'; expected True, False or None"):
+        palm.function(cancellable="no")(lambda self, payload: payload)
