@@ -1,0 +1,222 @@
+"""Generated programs have the same effects, results, errors, dead letters and HTTP statuses as on 0.4.0 and 0.5.0.
+
+The exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message
+of a failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.released import accepted
+from tests.released.accepted import Difference
+from tests.released.trees import ROOT, tree_of
+from tests.support.examples import ALL
+from tests.support.rare_states import reach
+
+OLDER, NEWER = "b3be1ae2", "c0e285a0"
+SEEDS = range(20 if ALL else 1)
+CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (24, 12)
+
+BLOCKING_FORMS = ["plain", "threaded", "retried", "child", "batch", "generator", "child generator"]
+ASYNC_FORMS = ["async", "async limited", "async batch", "async generator"]
+FORMS = {
+    "RegisteredServer": BLOCKING_FORMS + ASYNC_FORMS,
+    "ButterflyServer": BLOCKING_FORMS + ASYNC_FORMS,
+    "SourceServer": ["plain", "generator", "async"],
+    "SinkServer": ["plain", "child", "async"],
+    "ScatterGatherServer": ["plain", "child", "async"],
+    "ReduceServer": ["plain", "child"],
+    "KeyedServer": ["plain", "async"],
+    "WindowedServer": ["plain"],
+}
+AWAITED_STEPS = ["call", "gather", "group", "wait_for", "to_thread"]
+"""The steps in which the function itself waits for a nested call."""
+BLOCKING_STEPS = ["call", "call", "call", "write", "poll", "stream", "background"]
+ASYNC_STEPS = [*BLOCKING_STEPS, *AWAITED_STEPS, "shield", "shared", "shared", "shared gather", "idle"]
+CALLEES = ["plain", "awaiting", "child", "plain_deeper"]
+POLLING_CALLEES = ["polling", "polling_child", "polling_deeper", "polling_later"]
+
+
+TRANSFER = {
+    "kind": "RegisteredServer",
+    "form": "plain",
+    "cancellable": None,
+    "body": [["call", "plain"], ["call", "plain"]],
+    "finally": [],
+    "back_kind": "RegisteredServer",
+    "request": "call",
+    "leaving": "cancel",
+    "leave_s": 0.45,
+    "has_others": False,
+}
+RARE_CALLS = [
+    TRANSFER,
+    TRANSFER | {"form": "async", "body": [["shared", "polling"]], "has_others": True},
+    TRANSFER | {"form": "async", "body": [["gather", "polling"]], "finally": [["call", "plain"]], "leaving": "timeout"},
+    TRANSFER | {"form": "async", "body": [["gather", "plain"]], "cancellable": True},
+    TRANSFER | {"form": "async generator", "request": "stream", "body": [["idle", ""]]},
+    TRANSFER | {"form": "child", "finally": [["write", ""]]},
+]
+REDUCTION = {"kind": "ReduceServer", "form": "child", "checked_in": "work", "at_most_once": False}
+RARE_JOBS = [REDUCTION | {"payloads": ["1", "2", "3", "4", "5", bad]} for bad in ("-2", "-1")]
+"""These programs and `RARE_CALLS` show each accepted difference, so that even a short run reaches all of them."""
+
+
+def generate_calls(rng: random.Random) -> dict:
+    kind = rng.choice([*FORMS, *["RegisteredServer"] * 8, "ButterflyServer"])
+    form = rng.choice(FORMS[kind] + [form for form in FORMS[kind] if form.startswith("async")])
+    choices = ASYNC_STEPS if form.startswith("async") else BLOCKING_STEPS
+
+    def steps(count: int) -> list[list[str]]:
+        return [[rng.choice(choices), rng.choice(CALLEES + POLLING_CALLEES)] for _ in range(count)]
+
+    body, clean_up = steps(rng.randint(1, 3)), steps(rng.randint(0, 2))
+    if rng.random() < 0.1:
+        body.append(["raise", ""])
+    request = rng.choice(["stream" if "generator" in form else "call"] * 2 + ["job"])
+    leavings = ["cancel"] * 3 + ["die", "deadline", "stay"]
+    if kind in ("ReduceServer", "KeyedServer", "WindowedServer"):
+        request, leavings = "job", ["cancel", "cancel", "die", "stay"]
+    if request == "call":
+        leavings += ["timeout"] * 3
+    return {
+        "kind": kind,
+        "form": form,
+        "cancellable": rng.choice([None, None, None, None, True, False]),
+        "body": body,
+        "finally": clean_up,
+        "back_kind": rng.choice(["RegisteredServer"] * 3 + ["ButterflyServer"]),
+        "request": request,
+        "leaving": rng.choice(leavings),
+        "leave_s": rng.randrange(min(6, len(body + clean_up) + 1)) + 0.45,
+        "has_others": any(step.startswith("shared") for step, _ in body + clean_up) or rng.random() < 0.1,
+    }
+
+
+def generate_job(rng: random.Random) -> dict:
+    kind = rng.choice(
+        ["RegisteredServer", "ButterflyServer", "ScatterGatherServer", "SinkServer", *["ReduceServer"] * 4]
+    )
+    forms = ["plain", "child", "async", "generator", "batch", "threaded", "retried"]
+    payloads = [str(number) for number in range(1, rng.randint(2, 7))]
+    for bad in rng.sample(["text", "-1", "-2"], rng.randint(1, 2)):
+        payloads.insert(rng.randint(0, len(payloads)), bad)
+    return {
+        "kind": kind,
+        "form": rng.choice(forms[:2] if kind == "ReduceServer" else forms),
+        "payloads": payloads,
+        "checked_in": rng.choice(["key", "work"]),
+        "at_most_once": rng.random() < 0.25 and kind != "ReduceServer",
+    }
+
+
+def run(tree: Path, programs: list[dict]) -> list[dict]:
+    """Run the programs on the package `palm` of this folder, and return what each did."""
+    done = subprocess.run(
+        [sys.executable, "-P", Path(__file__).with_name("programs.py")],
+        input="\n".join(map(json.dumps, programs)),
+        env=os.environ | {"PYTHONPATH": str(tree), "PYTHONHASHSEED": "0"},
+        capture_output=True,
+        text=True,
+    )
+    lines = done.stdout.splitlines()
+    assert len(lines) == len(programs), f"{tree} failed on {json.dumps(programs[len(lines)])}:\n{done.stderr[-3000:]}"
+    return list(map(json.loads, lines))
+
+
+def compare(programs: list[dict], run_folder: Path, judge) -> None:
+    # A timeout must have the effects of a cancellation at the same time.
+    references = [program | {"leaving": "cancel"} for program in programs if program.get("leaving") == "timeout"]
+    older, newer = (run(tree_of(release, run_folder), programs + references) for release in (OLDER, NEWER))
+    cancelled = zip(older[len(programs) :], newer[len(programs) :], strict=True)
+    failures = []
+    for program, old, new, now in zip(programs, older, newer, run(ROOT, programs), strict=False):
+        if program.get("leaving") == "timeout":
+            old_effects, new_effects = (reference["effects"] for reference in next(cancelled))
+            if old["effects"] != old_effects:
+                reach(accepted.TIMEOUT_IS_NO_DEADLINE.name)
+            old, new = old | {"effects": old_effects}, new | {"effects": new_effects}
+        if old == new == now:
+            continue
+        if program.get("cancellable") and now == new:
+            reach("cancellable=True does as 0.5.0")
+        elif (difference := judge(program, old, new, now)) is not None:
+            reach(difference.name)
+        else:
+            failures.append(f"{json.dumps(program)}\n  0.4.0: {old}\n  0.5.0: {new}\n  now:   {now}")
+    assert not failures, f"{len(failures)} of {len(programs)} programs differ:\n" + "\n".join(failures)
+
+
+def steps_with(effects: set[str], ending: str, program: dict) -> list[str]:
+    """Return the steps that had an effect with this ending. An effect reads like "first body2 stopped"."""
+    places = [effect.split()[1].rstrip("ab") for effect in effects if effect.endswith(ending)]
+    return [program[place[:-1]][int(place[-1])][0] for place in places]
+
+
+def judge_calls(program: dict, old: dict, new: dict, now: dict) -> Difference | None:
+    """Return the accepted difference that explains what the program does now, or None if there is none."""
+    if program["cancellable"]:
+        return None
+    repeated = Counter(now["effects"]) - Counter(set(now["effects"]))
+    if now["outcomes"] != old["outcomes"] or repeated - Counter(old["effects"]):
+        return None
+    before, since, effects = (set(release["effects"]) for release in (old, new, now))
+    stopped = {effect for effect in effects - before if effect.endswith("stopped")}
+    if program["cancellable"] is None:
+        # A program of 0.5.0 that polls must still stop.
+        missed = {effect for effect in since - effects if effect.endswith("stopped")}
+        if set(steps_with(missed, "stopped", program)) & set(AWAITED_STEPS):
+            return None
+    if effects == before:
+        return accepted.FINISHES_WORK
+    if "child" in program["form"]:
+        return accepted.CHILD_CLEANS_UP if finished(before) <= finished(effects) else None
+    if stopped and program["cancellable"] is None:
+        is_awaited = set(steps_with(stopped, "stopped", program)) <= set(AWAITED_STEPS)
+        return accepted.POLLING_STOPS if is_awaited and finished(since) <= effects else None
+    if program["form"] == "async generator" and finished(since) <= effects:
+        return accepted.IDLE_GENERATOR_ENDS
+    return None
+
+
+def finished(effects: set[str]) -> set[str]:
+    return {effect for effect in effects if not effect.endswith("stopped")}
+
+
+def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | None:
+    # Without type hints, which a child process cannot have, the function also raises for "text".
+    raising = {"-1", "text"} if program["form"] == "child" else {"-1"}
+    if program["kind"] == "ReduceServer" and raising & set(program["payloads"]) and now == new:
+        return accepted.REDUCER_FAILS_KEY
+    is_reducer_poisoned = program["kind"] == "ReduceServer" and "-2" in program["payloads"]
+    return accepted.POISON_IS_DEAD_LETTERED if is_reducer_poisoned and now == old else None
+
+
+@pytest.mark.reaches(
+    "cancellable=True does as 0.5.0",
+    accepted.FINISHES_WORK.name,
+    accepted.POLLING_STOPS.name,
+    accepted.TIMEOUT_IS_NO_DEADLINE.name,
+    accepted.CHILD_CLEANS_UP.name,
+    accepted.IDLE_GENERATOR_ENDS.name,
+)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_functions_whose_callers_leave_behave_as_released(seed: int, run_folder: Path) -> None:
+    rng = random.Random(seed)
+    compare(RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)], run_folder, judge_calls)
+
+
+@pytest.mark.reaches(accepted.POISON_IS_DEAD_LETTERED.name, accepted.REDUCER_FAILS_KEY.name)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_jobs_with_bad_and_poison_messages_behave_as_released(seed: int, run_folder: Path) -> None:
+    rng = random.Random(seed)
+    compare(RARE_JOBS + [generate_job(rng) for _ in range(JOB_PROGRAMS)], run_folder, judge_job)
