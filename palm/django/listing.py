@@ -11,7 +11,7 @@ from palm.ports.journal import Transaction
 from palm.tasks.names import IS_DJANGO, is_django_route
 from palm.tasks.records import decode_error, parse_queue
 from palm.tasks.requests import check_id
-from palm.tasks.states import IS_FINISHED, STATES
+from palm.tasks.states import FINAL_STATES, IS_FINISHED, STATES
 from palm.tasks.table import DISPATCHER_TIMEOUT_S, TaskTable
 from palm.tasks.transaction import TaskTransaction, first_column
 
@@ -122,14 +122,12 @@ def _found(table: TaskTable, tx: Transaction, text: str, name: str, states: Sequ
         f"AND state || '' IN ({', '.join('?' * len(states))}) AND NOT ({IS_FINISHED} AND due_at <= ?)"
     )
     searches: list[tuple[str, list[object]]] = [("id = ? AND number < ?", [text, before])]
-    if any(STATES[state].is_final for state in states):
-        finished = "key IS NOT NULL AND finished_at IS NOT NULL AND key >= ? AND (key, number) < (?, ?)"
-        searches.append((f"{finished} ORDER BY key DESC, number DESC", [text, text, before]))
-    if not all(STATES[state].is_final for state in states):
-        unfinished = "key = ? AND finished_at IS NULL AND is_blocked >= ? AND (is_blocked, number) < (?, ?)"
-        for is_blocked in 0, 1:
-            values = [text, is_blocked, is_blocked, before]
-            searches.append((f"{unfinished} ORDER BY is_blocked DESC, number DESC", values))
+    for state in filter(FINAL_STATES.__contains__, states):
+        finished = f"key = ? AND finished_at IS NOT NULL AND {_newest_with(table, 'state')}"
+        searches.append((finished, [text, state, state, before]))
+    if set(states).difference(FINAL_STATES):
+        unfinished = f"key = ? AND finished_at IS NULL AND {_newest_with(table, 'is_blocked')}"
+        searches += [(unfinished, [text, is_blocked, is_blocked, before]) for is_blocked in (0, 1)]
     numbers = []
     for search, values in searches:
         sql = f"SELECT number FROM palm_tasks WHERE namespace = ? AND {filters} AND {search} LIMIT {PAGE_TASKS + 1}"
@@ -149,13 +147,21 @@ def _distinct(tx: Transaction, column: str, where: str, values: Sequence[str]) -
 
 
 def _newest(table: TaskTable, tx: Transaction, server: str, name: str, state: str, before: int) -> list[int]:
-    # With `state = ?`, PostgreSQL may walk the primary key backwards, past every task that does not match.
-    is_sqlite = table.journal.dialect == "sqlite"
-    bounds = "state = ? AND state = ? AND number < ?" if is_sqlite else "state >= ? AND (state, number) < (?, ?)"
     rows = tx.execute(
         f"SELECT number FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? "
-        f"AND {'name = ?' if name else 'number > 0'} AND {bounds} AND NOT ({IS_FINISHED} AND due_at <= ?) "
-        f"ORDER BY state DESC, number DESC LIMIT {PAGE_TASKS + 1}",
-        [table.namespace, server, *[name] * bool(name), state, state, before, time.time()],
+        f"AND {'name = ?' if name else 'number > 0'} AND NOT ({IS_FINISHED} AND due_at <= ?) "
+        f"AND {_newest_with(table, 'state')} LIMIT {PAGE_TASKS + 1}",
+        [table.namespace, server, *[name] * bool(name), time.time(), state, state, before],
     )
-    return [number for (number,) in rows]
+    return first_column(rows)
+
+
+def _newest_with(table: TaskTable, column: str) -> str:
+    """Return the last condition and the order of a query for the newest tasks with one value of a column.
+
+    The parameters are that value, twice, and the row number before which to start.
+    """
+    if table.journal.dialect == "sqlite":
+        return f"{column} = ? AND {column} = ? AND number < ? ORDER BY number DESC"
+    # With an equality, PostgreSQL may walk the primary key backwards, past every task that does not match.
+    return f"{column} >= ? AND ({column}, number) < (?, ?) ORDER BY {column} DESC, number DESC"

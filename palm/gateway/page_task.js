@@ -43,7 +43,7 @@ function taskView(id, task) {
   const rows = Object.entries(fields).filter(([, value]) => value)
     .map(([name, value]) => h("tr", {"data-key": name}, h("th", {scope: "row"}, name), h("td", value)));
   const tries = task.tries.map(one => h("tr", h("td.number", dateTime(one.at)),
-    h("td.number", one.started_at ? time(1000 * Math.max(0, one.at - one.started_at)) : "–"), h("td", one.instance.slice(0, 8)),
+    h("td.number", one.started_at ? time(1000 * Math.max(0, one.at - one.started_at)) : "–"), h("td.number", one.instance.slice(0, 8)),
     h("td", one.error ? errorText(one.error) : "done")));
   return [...title, h("table.fields", h("tbody", rows)),
     tries.length && h("h3", "Tries"), tries.length && table({ended: "number", "run time": "number", instance: "", outcome: ""}, tries),

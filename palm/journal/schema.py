@@ -410,7 +410,7 @@ UNIQUE_LIMIT_PROGRESS: Migration = (
     "ALTER TABLE palm_tasks ADD COLUMN progress_stage BIGINT",
     """CREATE INDEX palm_tasks_unclaimed ON palm_tasks (namespace, unique_key)
         WHERE unique_key IS NOT NULL AND started_at IS NULL AND finished_at IS NULL""",
-    """CREATE INDEX palm_tasks_finished_by_key ON palm_tasks (namespace, key, number)
+    """CREATE INDEX palm_tasks_finished_by_key ON palm_tasks (namespace, key, state, number)
         WHERE key IS NOT NULL AND finished_at IS NOT NULL""",
     # Keeps an unclaimed task from being claimed until the transaction ends, or returns false, but never waits or fails.
     # A claim skips a row that is locked FOR KEY SHARE. That lock ignores updates, such as a cancellation after the

@@ -272,11 +272,15 @@ def test_page_reads_few_rows_however_many_do_not_match():
         before = work()
         read_page(table(), name, state, oldest + 10000 - skipped)
         assert 0 < work() - before < 1000, (name, state, skipped)
-    table().journal.execute("UPDATE palm_tasks SET finished_at = 1, key = CASE WHEN id < '2' THEN 'common' ELSE id END")
+    table().journal.execute("UPDATE palm_tasks SET finished_at = 1, key = CASE WHEN id < '4' THEN 'common' ELSE id END")
     for search in "common", "5", "absent":
         before = work()
         assert len(read_page(table(), search=search).tasks) == {"common": 50, "5": 1, "absent": 0}[search]
         assert 0 < work() - before < 1000, search
+    for state, skipped in ("cancelled", 0), ("done", 9900):
+        before = work()
+        read_page(table(), state=state, before=oldest + 10000 - skipped, search="common")
+        assert 0 < work() - before < 1000, (state, skipped)
 
 
 @pytest.mark.parametrize("granted", [(), ("view",), ("view", "replay"), ("view", "cancel"), ("replay", "cancel")])
