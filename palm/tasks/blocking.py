@@ -43,6 +43,8 @@ _AFFECTED = (
 _AFFECTED_WITHOUT_KEY = f"SELECT number FROM palm_tasks WHERE key IS NULL AND number IN ({_AFFECTED})"
 _AFFECTED_KEYS = f"SELECT DISTINCT namespace, key FROM palm_tasks WHERE number IN ({_AFFECTED})"
 
+MAX_NEWEST_TASKS = 200
+
 MAX_UNBLOCKED_TASKS = 32
 """How many tasks of one key are unblocked at once. This bounds the ready tasks that other keys' tasks queue behind."""
 
@@ -95,11 +97,12 @@ does not depend on how many tasks wait for a key.
 """
 
 
-def unchecked(tx: TaskTransaction, first: int) -> list[int]:
-    """List the tasks from row number `first` on that `advance` has yet to see."""
+def unchecked(tx: TaskTransaction, first: int, *, newest: bool = False) -> list[int]:
+    """List the oldest tasks from row number `first` on that `advance` has yet to see, or else a few of the newest."""
+    order = f"DESC LIMIT {MAX_NEWEST_TASKS}" if newest else f"LIMIT {MAX_SWEEP_TASKS}"
     sql = (
         "SELECT number FROM palm_tasks WHERE namespace = ? AND number >= ? AND (needs_check = 1 OR "
-        f"(is_watched = 1 AND finished_at IS NOT NULL)) ORDER BY number LIMIT {MAX_SWEEP_TASKS}"
+        f"(is_watched = 1 AND finished_at IS NOT NULL)) ORDER BY number {order}"
     )
     return first_column(tx.execute(sql, [tx.namespace, first]))
 
@@ -171,6 +174,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     """Announce the tasks that `advance` has unblocked, and fail those that have a failed or missing parent. Returns the
     affected tasks that still need a check.
     """
+    tx.plan_afresh()
     unblocked = (
         f"SELECT {WAITING} FROM palm_tasks WHERE namespace = ? AND key IS NOT NULL AND finished_at IS NULL "
         f"AND is_blocked = 0 AND key {tx.is_among(f'SELECT key FROM ({_AFFECTED_KEYS}) AS affected')} "

@@ -396,6 +396,8 @@ class Dispatcher:
                 found = [] if self._check_from is None else blocking.unchecked(tx, self._check_from)
                 late = blocking.past_deadline(tx, self._server) if self._must_expire or found else []
                 numbers = {*numbers, *found, *blocking.expire(tx, late)}
+                if len(found) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
+                    numbers.update(blocking.unchecked(tx, found[-1], newest=True))
         blocking.settle(self._transaction, numbers)
         self._check_from = found[-1] + 1 if len(found) == MAX_SWEEP_TASKS else None
         self._must_expire = len(late) == MAX_SWEEP_TASKS

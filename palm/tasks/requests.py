@@ -145,10 +145,13 @@ class Request(NamedTuple):
         }
         if start_by is not None:
             columns["start_by"] = start_by
+        # A dispatcher checks a whole key through any of its tasks, and flagging 100,000 would hold up other keys.
+        # A task with a given id may exist already, and so cannot stand for the others.
+        flags_first = self.key is not None and self.after_ids is None and not any(task.id for task in tasks)
         if is_blocked:
             columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if is_delayed else None}
-            columns |= {"is_blocked": 1, "needs_check": 1, "is_watched": int(self.key is not None)}
-            columns["key_limit"] = self.limit
+            columns |= {"is_blocked": 1, "is_watched": int(self.key is not None), "key_limit": self.limit}
+            columns["needs_check"] = None if flags_first else 1
             columns = {name: value for name, value in columns.items() if value is not None}
             notice = f"{CHECK} #"
         else:
@@ -168,9 +171,12 @@ class Request(NamedTuple):
                 values.append(task_name(queue.text, payload))
             if can_absorb:
                 values.append(self.unique_key(tasks[index]))
+            if flags_first:
+                values.append(int(index == 0))
         if dialect == "postgresql":
             values += channel_id(work_channel(namespace, queue.server)), notice
         own = "id", "payload_form", "payload", *["name"] * has_names, *["unique_key"] * can_absorb
+        own += ("needs_check",) * flags_first
         insert = _insert_sql(dialect, tuple(columns), own, len(tasks), len(reused) > 1), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]

@@ -81,6 +81,11 @@ class TaskTransaction:
         if self.dialect == "postgresql":
             self.raw.defer(_PREFER_INDEXES)
 
+    def plan_afresh(self) -> None:
+        """Keep PostgreSQL from reusing the plan of a join. One that it made for a small table reads every row."""
+        if self.dialect == "postgresql":
+            self.raw.defer("SET LOCAL plan_cache_mode = force_custom_plan")
+
     def defer_namespace_lock(self) -> None:
         """Make the statements that are deferred next wait for other transactions that block or unblock tasks.
 

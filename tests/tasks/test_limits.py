@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 
 import psycopg
@@ -12,9 +13,9 @@ import palm
 from palm.errors import BadRequest
 from palm.journal.urls import open_journal
 from palm.tasks import blocking
-from palm.tasks.transaction import task_transaction
+from palm.tasks.transaction import MAX_SWEEP_TASKS, task_transaction
 from palm.testing import Simulation
-from tests.tasks.steps import SPANS, now, started
+from tests.tasks.steps import SPANS, Steps, now, started
 
 
 def most_at_once() -> int:
@@ -69,6 +70,20 @@ def test_backlogs_of_other_tenants_do_not_hold_up_a_task(steps_sim: Simulation, 
     client.enqueue("steps.block", 0, **options).result(timeout=10)
 
 
+@pytest.mark.parametrize("has_ids", [False, True])
+def test_new_task_does_not_wait_until_another_keys_backlog_has_been_checked(has_ids: bool) -> None:
+    with Simulation(seed=1) as sim:
+        client, count = sim.client(), 5 * MAX_SWEEP_TASKS
+        client.enqueue_many("steps.run", [60] * count, ids=range(count) if has_ids else None, key="large", limit=3)
+        client.enqueue("steps.note", 0, id="small", key="small")
+        database, unchecked = sim.journal._connection._raw, "SELECT COUNT(*) FROM palm_tasks WHERE needs_check = 1"
+        assert database.execute(unchecked).fetchone() == (count + 1 if has_ids else 6,)
+        sim.serve(Steps, name="steps")
+        while "small" not in started():
+            sim.run(0.005)
+        assert bool(database.execute(f"{unchecked} AND started_at IS NULL").fetchone()[0]) == has_ids
+
+
 def test_later_backlog_without_a_limit_does_not_hold_up_a_tenant(steps_sim: Simulation) -> None:
     client = steps_sim.client()
     tasks = client.enqueue_many("steps.block", [1] * 6, key="tenant", limit=2)
@@ -89,16 +104,20 @@ def test_invalid_limit_is_refused(steps_sim: Simulation, options: dict, complain
         steps_sim.client().enqueue("steps.run", 0, **options)
 
 
-def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str) -> None:
+@pytest.mark.parametrize("is_analyzed", [False, True])
+def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str, is_analyzed: bool) -> None:
     read = (
         "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE oid = 'palm_tasks'::regclass "
         "OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'palm_tasks'::regclass)"
     )
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue("mail.send", key="small", limit=3)
+        for _ in range(12):  # PostgreSQL may keep the plans that it makes for this small table
+            blocking.settle(partial(task_transaction, journal, "palm"), [1])
         client.enqueue_many("mail.send", [b""] * 4_000, key="large", limit=3)
-        with psycopg.connect(postgres_url, autocommit=True) as admin:
-            admin.execute("ANALYZE palm_tasks")
+        if is_analyzed:
+            with psycopg.connect(postgres_url, autocommit=True) as admin:
+                admin.execute("ANALYZE palm_tasks")
         with task_transaction(journal, "palm") as tx:
             [(before,)] = tx.execute(read)
             blocking.advance(tx, [1, 2])
