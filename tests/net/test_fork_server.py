@@ -7,15 +7,18 @@ import signal
 import sys
 from collections import UserDict
 from collections.abc import Iterator
+from pathlib import Path
 
 import psutil
 import pytest
 
+import palm
 from palm.net.children.fork_server import ForkedProcess, ForkServer, environment_with_palm
 from tests.support.cluster import wait_gone
 
 ECHO_PROGRAM = """
 import os, sys, time
+import palm
 from palm.net.children.fork_server import run_fork_server
 child_input, child_output = run_fork_server(int(sys.argv[1]))
 word = os.read(child_input, 9)
@@ -94,3 +97,18 @@ def test_another_thread_may_change_the_environment_while_a_child_starts(monkeypa
     monkeypatch.setattr(os, "environ", Changing(os.environ, KEPT="1", GONE="1"))
     variables = environment_with_palm()
     assert variables["KEPT"] == "1" and "GONE" not in variables
+
+
+@pytest.mark.parametrize("path", ["", "src", f"/srv/src{os.pathsep}"])
+def test_pythonpath_still_comes_first_in_a_child(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    monkeypatch.setenv("PYTHONPATH", path)
+    assert environment_with_palm()["PYTHONPATH"].startswith(path)
+
+
+def test_child_imports_this_palm_and_not_one_on_pythonpath(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "other/palm").mkdir(parents=True)
+    (tmp_path / "other/palm/__init__.py").touch()
+    paths = [str(tmp_path / "src"), str(tmp_path / "other")]
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(paths))
+    root = str(Path(palm.__file__).resolve().parents[1])
+    assert environment_with_palm()["PYTHONPATH"].split(os.pathsep) == [paths[0], root, paths[1]]

@@ -10,11 +10,13 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import site
 import socket
 import struct
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
@@ -106,12 +108,33 @@ class ForkServer:
 def environment_with_palm() -> dict[str, str]:
     """Return environment variables that make a child process import the same copy of PALM as this process, even if that
     copy is not installed as a package.
+
+    PALM's folder holds other packages too, so it is added to PYTHONPATH only if necessary, and as late as possible.
     """
-    package_root = str(Path(__file__).resolve().parents[3])
-    paths = [package_root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     # Read the variables one at a time, because another thread may be changing the environment.
     variables = {name: value for name in os.environ if (value := os.environ.get(name)) is not None}
-    return {**variables, "PYTHONPATH": os.pathsep.join(dict.fromkeys(paths))}
+    paths = variables["PYTHONPATH"].split(os.pathsep) if variables.get("PYTHONPATH") else []
+    root = Path(__file__).resolve().parents[3]
+    searched = [*paths, *_site_folders()]
+    first = next(
+        (index for index, path in enumerate(searched) if os.path.isfile(os.path.join(path, "palm/__init__.py"))), None
+    )
+    # A relative entry means another folder to a child that starts elsewhere.
+    if first is None or not os.path.isabs(searched[first]) or Path(searched[first]).resolve() != root:
+        paths.insert(len(paths) if first is None else first, str(root))
+    return {**variables, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+@cache
+def _site_folders() -> list[str]:
+    """Return the folders of installed packages that a new interpreter searches, including those in `.pth` files."""
+    folders = []
+    for folder in [site.getusersitepackages()] * bool(site.ENABLE_USER_SITE) + site.getsitepackages():
+        folders.append(folder)
+        for file in sorted(Path(folder).glob("*.pth")):
+            with suppress(OSError):
+                folders += filter(os.path.isabs, file.read_text(errors="replace").splitlines())
+    return folders
 
 
 def run_fork_server(requests: int) -> list[int]:
