@@ -182,12 +182,14 @@ def _times_and_places(runs: Sequence[Execution | Step]) -> str:
 
 
 def _describe_race(race: Race) -> Fact:
-    place = f" at {location(race.rival.source)}" if race.rival.source else ""
-    text = (
-        f"{_describe_call(race.call)} read at {cite(race.read)} and wrote at {cite(race.write)}. "
-        f"In between, {_describe_call(race.other)} did `{race.rival.description}`{place}."
-    )
-    return text, (race.call, race.other)
+    steps, rival = f"read at {cite(race.read)} and wrote at {cite(race.write)}", race.rival.source
+    if apart := race.lines_apart():
+        read, write = (f"{location(line)} (`{_code_at(line)}`)" for line in apart)
+        steps = f"read at {read} and wrote at {write}, both through {cite(race.read)}"
+        rival = apart[1] if apart[1] in race.rival.stack else rival
+    place = f" at {location(rival)}" if rival else ""
+    text = f"{_describe_call(race.call)} {steps}. In between, {_describe_call(race.other)} did "
+    return f"{text}`{race.rival.description}`{place}.", (race.call, race.other)
 
 
 def _interleavings(executions: list[Execution]) -> Iterator[Fact]:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from palm.sim.timeline.model import STORE_NOT_READY, Execution, Step
 from palm.sim.timeline.targets import targets_of
+from palm.sim.user_code.origin import SourceLine
 
 MAX_COMPARED_EFFECTS = 100
 """How many effects of each function call are compared with those of the others, which takes quadratic time."""
@@ -22,6 +23,11 @@ class Race(NamedTuple):
     write: Step
     other: Execution
     rival: Step
+
+    def lines_apart(self) -> tuple[SourceLine, SourceLine] | None:
+        """If the read and the write have one source line, return the lines at which their stacks part."""
+        pairs = zip(self.read.stack, self.write.stack, strict=False) if self.read.source == self.write.source else ()
+        return next(((read, write) for read, write in pairs if read != write), None)
 
 
 def likeliest_race(executions: Sequence[Execution]) -> Race | None:

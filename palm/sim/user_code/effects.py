@@ -23,7 +23,7 @@ from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.process import Process as Process
 from palm.sim.user_code.environment import current_environment, thread
-from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, is_importing
+from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, current_stack, is_importing
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +104,7 @@ class Effect:
         fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
         waited_for: A description of each holder of a database lock for which the operation had to wait.
         statements: The whole text and the parameters of each SQL statement, which `description` abbreviates.
+        stack: The lines of the user's code and of libraries that led to the operation, outermost first.
     """
 
     process: Process
@@ -116,6 +117,7 @@ class Effect:
     fault: Delay | Refuse | LoseReply | None = None
     waited_for: list[str] = field(default_factory=list)
     statements: Sequence[Statement] = ()
+    stack: tuple[SourceLine, ...] = ()
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
@@ -180,6 +182,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
         if not own_work:
             return None
         started.description = own_work
+    started.stack = current_stack()
     fault = _observe(started, "before")
     if kind in REQUEST_KINDS:
         started.fault = fault

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from palm.core.message import Header
 from palm.runtime.user_code.envelope import CURRENT, Envelope
-from palm.sim.user_code.user_files import is_user_file
+from palm.sim.user_code.user_files import is_library, is_user_file
 
 
 class Message(NamedTuple):
@@ -53,6 +53,20 @@ source line that submitted it.
 def current_origin() -> Origin:
     """Return the current message and the innermost line of the user's own code."""
     return Origin(current_message(), _users_line() or INHERITED.get().source)
+
+
+def current_stack() -> tuple[SourceLine, ...]:
+    """Return the lines of the user's code and of libraries that are executing, outermost first."""
+    lines = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        file = frame.f_globals.get("__file__") or "<none>"  # reading `f_code` would call the audit hooks
+        if is_user_file(file) or is_library(file):
+            lines.append(SourceLine(frame.f_code.co_filename, frame.f_lineno))
+        elif frame.f_globals.get("__name__") == "palm.sim.kernel":
+            break  # the rest belongs to the test
+        frame = frame.f_back
+    return tuple(reversed(lines))
 
 
 def current_message() -> Message | None:

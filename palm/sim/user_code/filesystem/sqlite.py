@@ -13,7 +13,7 @@ import reprlib
 import sqlite3
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import Any, Literal, Self, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -38,6 +38,7 @@ further attempts.
 """
 _MAX_SHOWN_CHARACTERS = 200
 _FIRST_WORD = re.compile(r"(?:\s+|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
+_DATA_KEYWORDS = ("SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH")
 _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
 relocate: Callable[[Any, bool], Any] | None = None
@@ -83,6 +84,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         except sqlite3.DatabaseError:  # it is locked or damaged, which the first statement will report
             pass
         use_simulated_clock(connection)
+        connection.set_trace_callback(partial(_on_statement, connection._palm))
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
         connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection
@@ -103,7 +105,37 @@ def _simulated(mixin: type, factory: Any) -> Any:
     """Return a class that combines the simulator's `mixin` with the user's own subclass of `Connection` or `Cursor`."""
     if not isinstance(factory, type):
         return factory if mixin is _Cursor else mixin
-    return mixin if issubclass(mixin, factory) else type(factory.__name__, (factory, mixin), {})
+    if issubclass(mixin, factory):
+        return mixin
+    methods = {name: getattr(factory, name) for name in ("execute", "executemany", "executescript")}
+    wrappers = {name: _reporting(method) for name, method in methods.items() if _skips_mixin(method)}
+    return type(factory.__name__, (factory, mixin), wrappers)
+
+
+def _skips_mixin(method: Any) -> bool:
+    """Whether a method calls its base class by name, as in `sqlite3.Cursor.execute(self, sql)`, and not by `super`."""
+    names = getattr(getattr(method, "__code__", None), "co_names", ())
+    return method.__name__ in names and "super" not in names
+
+
+def _reporting(method: Callable[..., T]) -> Callable[..., T]:
+    def report(self: Any, sql: str, *args: Any, **options: Any) -> T:
+        given = [list(one) if isinstance(one, Iterator) else one for one in args]  # a retry needs the rows again
+        connection = self if isinstance(self, _Connection) else self.connection
+        keyword = "SCRIPT" if method.__name__ == "executescript" else ""
+        return _run(connection, sql, given[0] if given else (), partial(method, self, sql, *given, **options), keyword)
+
+    return report
+
+
+def _on_statement(state: _State, sql: str) -> None:
+    """Record a statement that has bypassed this module, so that no fault can be injected into it."""
+    process = current_process()
+    if state.is_reported or process is None or not process.state.is_server or RealIO.active is None:
+        return
+    if _first_keyword(sql) in _DATA_KEYWORDS:
+        action = "ran SQL that the simulator cannot see: get cursors from `connection.cursor()`, and call their methods"
+        RealIO.active.record(sys._getframe(1), action, "sqlite3", is_external=False)
 
 
 class _State:
@@ -112,6 +144,8 @@ class _State:
     def __init__(self) -> None:
         self.timeout_ns = 0
         self.is_temporary = False
+        self.is_reported = False
+        """Whether the statement that is running has been reported as an effect."""
         self.has_read = False
         """Whether the open transaction has read but not yet written."""
         self.user: Process | None = None
@@ -179,7 +213,7 @@ class _Cursor(sqlite3.Cursor):
 
 def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keyword: str = "") -> T:
     process = current_process()
-    if process is None or not isinstance(sql, str):
+    if process is None or not isinstance(sql, str) or connection._palm.is_reported:
         return run()
     state: _State = connection._palm
     keyword = keyword or _first_keyword(sql)
@@ -198,12 +232,20 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keywo
         was_open = connection.in_transaction
         # SQLite does not let a reader wait to become a writer, because two of them would deadlock.
         upgrades = was_open and state.has_read and keyword not in ("COMMIT", "END")
-        result = _retrying(run, process, 0 if upgrades else state.timeout_ns)
+        result = _retrying(partial(_run_reported, state, run), process, 0 if upgrades else state.timeout_ns)
         state.has_read = was_open and not writes
         if effect is not None and (rows := getattr(result, "rowcount", -1)) >= 0:
             committed = "" if connection.in_transaction else ", committed"
             effect.outcome = f"{rows} row{'' if rows == 1 else 's'}{committed}"
         return result
+
+
+def _run_reported(state: _State, run: Callable[[], T]) -> T:
+    state.is_reported = True
+    try:
+        return run()
+    finally:
+        state.is_reported = False
 
 
 def _check_unused(connection: _Connection, process: Process) -> None:

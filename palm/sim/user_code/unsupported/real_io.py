@@ -42,7 +42,7 @@ _ADVICE = (
     "connect in the server's constructor or `on_start`, to a service from `sim.postgres`, `sim.redis` or `sim.http` or "
     "with the `sqlite3` module; or put the calls in a function that your test patches"
 )
-_SOCKET_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
+_OPENING_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg", "sqlite3.connect"})
 _followed: set[object] = set()
 
 
@@ -218,11 +218,16 @@ def _install_audit_hook() -> None:
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-    """Record that a server addresses a real socket, even if the attempt fails or the socket is closed at once."""
-    if event not in _SOCKET_EVENTS or RealIO.active is None:
+    """Record that a server addresses a real socket or opens SQLite by itself, even if it closes them at once."""
+    if event not in _OPENING_EVENTS or RealIO.active is None:
         return
-    process, frame, address = current_process(), sys._getframe(1), arguments[1]
+    process, frame, address = current_process(), sys._getframe(1), arguments[-1]
     if process is None or not process.state.is_server or address is None or is_importing():
+        return
+    if event == "sqlite3.connect":
+        if not is_palm_file(frame.f_code.co_filename) and address != ":memory:":
+            action = "opened a database in a way that the simulator cannot see: call `sqlite3.connect`"
+            RealIO.active.record(frame, action, "sqlite3", is_external=False)
         return
     peer = ":".join(map(str, address[:2])) if isinstance(address, tuple) else str(address)
     if not _IGNORED.search(peer):
