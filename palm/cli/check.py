@@ -30,21 +30,24 @@ PASSED, FAILED, NOTHING_CHECKED = 0, 1, 2
 
 def add_arguments(parser: CommandParser) -> None:
     add = parser.add_argument
-    add("target", metavar="SERVER", help="server.py, server.py:Class or module:Class")
+    add("target", metavar="SERVER", help="server.py, server.py:Class, module:Class or a module of Django tasks")
     for option, purpose in (
         ("--call", "example call, used instead of generated arguments"),
         ("--before", "call that creates state at the start of every run"),
     ):
         add(option, nargs=2, action="append", default=[], metavar=("FUNCTION", "JSON"), help=f"{purpose} (repeatable)")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
+    add("--settings", metavar="MODULE", help="Django's settings module (default: $DJANGO_SETTINGS_MODULE)")
     add("--budget", type=seconds, default=60.0, metavar="S", help="seconds of CPU time (default: %(default)g)")
     runs = whole_number(1, sys.maxsize, "a number above 0")
     add("--max-runs", type=runs, default=sys.maxsize, metavar="N", help="stop after this many runs")
     add("--strict", action="store_true", help="fail if there are open questions")
-    add("--accept", action="append", default=[], metavar="ID", help="accept a question, in pyproject.toml (repeatable)")
+    add("--require-all", action="store_true", help="fail if any function is not checked")
+    add("--accept", action="append", default=[], metavar="ID", help="accept a finding, in pyproject.toml (repeatable)")
     add("--replay", metavar="PLAN", help="repeat the run of a finding, whose concurrent calls are given with --call")
     add("--write-test", type=Path, metavar="FILE", help="write the findings as pytest tests, to a new file")
     add("--html", type=Path, metavar="FOLDER", help="write a report with every step for each finding")
+    add("--junit", type=Path, metavar="FILE", help="write a JUnit XML report, with a test case for each function")
     add_json_option(parser)
 
 
@@ -78,10 +81,15 @@ def _check(args: argparse.Namespace) -> int:
         raise BadRequest(f"{args.write_test} exists: name a new file for --write-test")
     for id in args.accept:
         if not re.fullmatch(r"[^\s:]+\.[^\s:]+:\S+", id):
-            raise BadRequest(f"{id!r:.200} is not the id of a question, such as shop.pay:mail")
+            raise BadRequest(f"{id!r:.200} is not the id of a question or an error, such as shop.pay:mail")
     project = accepted.project_file(folder)
     accepted.accept(project, args.accept)
     accepted_ids = accepted.read_accepted(project)
+
+    if args.settings:
+        os.environ["DJANGO_SETTINGS_MODULE"] = args.settings
+    if args.junit:  # an earlier report must not stand for a check that does not get as far as writing its own
+        args.junit.unlink(missing_ok=True)
 
     guard, terminal = Guard(), sys.stderr
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
@@ -92,12 +100,12 @@ def _check(args: argparse.Namespace) -> int:
                 subject.require_function(call.function)
             trials = Trials(subject, guard, args.budget, args.max_runs)
             with _progress_bar(trials, terminal):
-                checker = Checker(trials)
+                checker = Checker(trials, accepted_ids)
                 report = checker.check(before, calls) if plan is None else checker.replay(Workload(before, calls), plan)
 
     for refusal in refused_at_import:
         print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")
-    presentation = Presentation(report, accepted_ids, args.target, args.setup, folder)
+    presentation = Presentation(report, accepted_ids, args, folder)
     if args.json:
         print(json.dumps(presentation.as_json()))
     else:
@@ -109,9 +117,13 @@ def _check(args: argparse.Namespace) -> int:
             presentation.write_pages(folder / args.html)
         if args.write_test:
             presentation.write_tests(folder / args.write_test)
+        if args.junit:
+            presentation.write_junit(folder / args.junit, subject.name)
     if report.errors or (args.strict and presentation.questions):
         return FAILED
-    return PASSED if report.checked else NOTHING_CHECKED
+    if not report.checked:
+        return NOTHING_CHECKED
+    return FAILED if args.require_all and report.not_checked else PASSED
 
 
 def _parse_calls(pairs: list[list[str]]) -> tuple[Call, ...]:
@@ -141,5 +153,5 @@ def _progress_bar(trials: Trials, terminal: TextIO) -> Iterator[None]:
         disable=not terminal.isatty(),
     ) as bar:
         task = bar.add_task("", total=1, runs=0)
-        trials.on_run = lambda spent_share: bar.update(task, completed=spent_share, runs=trials.runs, refresh=True)
+        trials.before_run = lambda: bar.update(task, completed=trials.spent_share, runs=trials.runs + 1, refresh=True)
         yield

@@ -3,34 +3,66 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
 from pathlib import Path
+from types import ModuleType
 
 from palm.cli.loading import run_program
 from palm.cli.run_server_arguments import ServerSpec
 from palm.errors import BadRequest
 from palm.process.program import Program
 from palm.sim.user_code.user_files import describe_error
+from palm.testing.checker import django_project
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.subject import Setup, Subject
 from palm.testing.simulate import Simulation
 
 
 def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subject:
-    """Load the program as `palm run` does. Raises BadRequest if it or the set-up function does not load."""
+    """Load the program as `palm run` does, or else a module of Django tasks.
+
+    Raises BadRequest if it or the set-up function does not load.
+    """
     if program.command:
         raise BadRequest("only servers in Python can be checked")
     file = program.file and os.path.join(program.folder, program.file)
-    sys.path[:0] = [program.folder, *([os.path.dirname(program.real_file)] if file else [])]
+    # As with `python`, only the script's own folder comes before PYTHONPATH and the installed packages.
+    module = _tasks_module(program)
+    sys.path.insert(0, os.path.dirname(program.real_file) if file and not module else program.folder)
+    sys.path.append(program.folder)
     setup = _load_setup(setup_name, program.folder) if setup_name else None
     if setup is not None:
         # The server may read environment variables at import. If the function fails in a run too, that run reports it.
         with suppress(Exception), Simulation() as sim, guard.serving(sim):
             setup(sim)
+        django_project.close_connections()
         guard.reset_files()
+    tasks = django_project.task_server(module) if module else None
+    server, name, functions = tasks or _load_server(program, file, guard)
+    guard.keep_files()
+    if tasks or django_project.has_tasks():
+        setup = django_project.with_database_and_workers(setup, guard, is_lazy=tasks is not None)
+    return Subject(server, name, functions, setup)
+
+
+def _tasks_module(program: Program) -> str:
+    """Return the name of the target as a module, if it may hold the tasks of a Django project and no server."""
+    if program.class_name or not os.environ.get(django_project.SETTINGS):
+        return ""
+    if not program.file:
+        return program.module
+    path = Path(os.path.relpath(os.path.join(program.folder, program.file), program.folder))
+    has_server = re.search(rb"Server\w*\)|run_server", Path(program.real_file).read_bytes())
+    return "" if has_server or ".." in path.parts else ".".join(path.with_suffix("").parts)
+
+
+def _load_server(program: Program, file: str, guard: Guard) -> ServerSpec:
     found: list[ServerSpec] = []
 
     def serve(spec: ServerSpec) -> int:
@@ -39,14 +71,13 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
 
     with suppress(SystemExit):  # `run_server` does not return
         run_program(replace(program, file=file, folder=str(guard.folder)), serve)
-    guard.keep_files()
     [(server, name, functions)] = found
     if file and server.__module__ == "__main__":
         # The set-up function may import the file and patch it, so there must be only one copy in use.
         module = sys.modules.setdefault(Path(file).stem, sys.modules["__main__"])
         if os.path.realpath(getattr(module, "__file__", None) or "") == program.real_file:
             server = getattr(module, server.__name__, server)
-    return Subject(server, name, functions, setup)
+    return ServerSpec(server, name, functions)
 
 
 def _load_setup(name: str, folder: str) -> Setup:
@@ -54,10 +85,24 @@ def _load_setup(name: str, folder: str) -> Setup:
     if not module or not function.isidentifier():
         raise BadRequest(f"--setup takes MODULE:FUNCTION, as in fixtures:prepare, not {name!r:.200}")
     if module.endswith(".py"):
-        sys.path.insert(0, str(Path(folder, module).parent))
-        module = Path(module).stem
+        folder, module = str(Path(folder, module).parent), Path(module).stem
+        sys.path.append(folder)
     try:
-        setup: Setup = getattr(import_module(module), function)
+        setup: Setup = getattr(django_project.importing_models(lambda: _import_from(folder, module)), function)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise BadRequest(f"--setup {name} does not load: {describe_error(error)}") from error
     return setup
+
+
+def _import_from(folder: str, module: str) -> ModuleType:
+    """Import a module, preferably from a folder, without letting the rest of the folder hide other modules."""
+    top = module.partition(".")[0]
+    spec = None if top in sys.modules else PathFinder.find_spec(top, [folder])
+    if spec is not None and spec.loader is not None:
+        sys.modules[top] = module_from_spec(spec)
+        try:
+            spec.loader.exec_module(sys.modules[top])
+        except BaseException:  # re-raised
+            del sys.modules[top]
+            raise
+    return import_module(module)

@@ -1,4 +1,4 @@
-"""Presents the findings of `palm check` as text, JSON, HTML pages and pytest tests."""
+"""Presents the findings of `palm check` as text, JSON, HTML pages, JUnit XML and pytest tests."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ import os
 import re
 import shlex
 import textwrap
+from argparse import Namespace
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 from palm.sim.timeline.page import failure_page
 from palm.testing.checker.checker import Finding, Report
@@ -16,6 +19,8 @@ from palm.testing.checker.checker import Finding, Report
 MAX_SHOWN_FACTS = 6
 MAX_FACT_CHARACTERS = 200
 WIDTH = 116
+
+_NOT_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 _TEST_FILE = '''"""Findings of `palm check`. Each test repeats one run, and then explores its calls again."""
 
@@ -34,21 +39,25 @@ def check(*arguments):
 
 
 class Presentation:
-    """A report without the accepted questions. `target` and `setup` are as the user gave them in `folder`."""
+    """A report without the accepted questions. `args` are the options that the user gave in `folder`."""
 
-    def __init__(self, report: Report, accepted: Collection[str], target: str, setup: str | None, folder: Path) -> None:
+    def __init__(self, report: Report, accepted: Collection[str], args: Namespace, folder: Path) -> None:
         self.questions = [finding for id, finding in sorted(report.questions.items()) if id not in accepted]
-        self._accepted = sorted(report.questions.keys() & accepted)
+        self._accepted = sorted({*report.questions.keys() & accepted, *report.accepted_errors})
         self._findings = [*report.errors, *self.questions]
-        self._report = report
-        self._arguments = [target, *(["--setup", setup] if setup else [])]
-        self._folder = folder
+        self._report, self._args, self._folder = report, args, folder
+        self._arguments = [args.target]
+        for option, value in (("--settings", args.settings), ("--setup", args.setup)):
+            self._arguments += [option, value] if value else []
 
     def as_text(self, *, shows_steps: bool) -> str:
         report, lines = self._report, []
         for finding in self._findings:
             lines += [_title(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""]
-        lines += [f"not checked: {function}: {reason}" for function, reason in report.not_checked.items()]
+        for function, reason in report.not_checked.items():
+            lines.append(f"not checked: {function}: {reason}")
+            if function in report.examples:
+                lines.append(f"  Fill in arguments that work: {self._example_command(function)}")
         counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
         counts += [f"{len(self._accepted)} accepted"] if self._accepted else []
         total = _count(len(report.checked) + len(report.not_checked), "function")
@@ -59,10 +68,11 @@ class Presentation:
         report = self._report
         return {
             "errors": [self._as_json(finding) for finding in report.errors],
-            "questions": [{"id": finding.id, **self._as_json(finding)} for finding in self.questions],
+            "questions": [self._as_json(finding) for finding in self.questions],
             "accepted": self._accepted,
             "checked": report.checked,
             "not_checked": report.not_checked,
+            "examples": {function: self._example_command(function) for function in report.examples},
             "runs": report.runs,
             "complete": report.is_complete,
         }
@@ -84,6 +94,41 @@ class Presentation:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("\n\n".join(parts), encoding="utf-8")
 
+    def write_junit(self, file: Path, server: str) -> None:
+        """Write a test case for each function. It fails for the same reasons as the command."""
+        suite = ElementTree.Element("testsuite", name="palm check", errors="0")
+        for function in [*self._report.checked, *self._report.not_checked]:
+            case = ElementTree.SubElement(suite, "testcase", classname=server, name=function)
+            for tag, parts in self._junit_parts(function).items():
+                element = ElementTree.SubElement(case, tag)
+                element.text = _NOT_XML.sub("?", "\n\n".join(parts))
+                if tag != "system-out":
+                    element.set("message", element.text.partition("\n")[0])
+        for name, path in (("tests", "testcase"), ("failures", "*/failure"), ("skipped", "*/skipped")):
+            suite.set(name, str(len(suite.findall(path))))
+        root = ElementTree.Element("testsuites")
+        root.append(suite)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        ElementTree.ElementTree(root).write(file, encoding="utf-8", xml_declaration=True)
+
+    def _junit_parts(self, function: str) -> dict[str, list[str]]:
+        parts = defaultdict(list)
+        for finding in self._findings:
+            if function in finding.workload.functions:
+                tag = "failure" if finding.verdict.is_error or self._args.strict else "system-out"
+                parts[tag].append("\n".join([_title(finding), *self._describe(finding, shows_steps=False)]))
+        if reason := self._report.not_checked.get(function):
+            tag = "failure" if self._args.require_all or "failure" in parts else "skipped"
+            parts[tag].append(f"not checked: {reason}")
+        return parts
+
+    def _example_command(self, function: str) -> str:
+        """Return this command with one more example call."""
+        arguments = [word for pair in self._args.before for word in ("--before", *pair)]
+        calls = [*(pair for pair in self._args.call if pair[0] != function), self._report.examples[function]]
+        arguments += [word for pair in calls for word in ("--call", *pair)]
+        return shlex.join(["palm", "check", *self._arguments, *arguments])
+
     def _named(self) -> Iterator[tuple[str, Finding]]:
         for number, finding in enumerate(self._findings, 1):
             yield re.sub(r"\W+", "_", f"{number} {_title(finding).partition(': ')[2]}"), finding
@@ -94,15 +139,17 @@ class Presentation:
         else:
             explanation = [line for text in finding.explanation.summary for line in textwrap.wrap(text, WIDTH)]
         lines = [*_calls(finding), *_difference(finding), *explanation, f"replay: {self._replay_command(finding)}"]
-        if finding.id:
-            lines.append(f"If this is harmless, add: --accept {shlex.quote(finding.id)}")
-        return lines
+        condition = "intended" if finding.verdict.is_error else "harmless"
+        return [*lines, f"If this is {condition}, add: --accept {shlex.quote(finding.id)}"]
 
     def _as_json(self, finding: Finding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
         before, calls = ([{"function": one.function, "payload": one.payload} for one in of] for of in finding.workload)
         sources = {step.source for execution in involved for step in execution.effects if step.source}
+        if race := finding.explanation.race:
+            sources.update(race.lines_apart() or ())
         return {
+            "id": finding.id,
             "kind": verdict.kind,
             "before": before,
             "calls": calls,
@@ -118,14 +165,14 @@ class Presentation:
         arguments = list(self._arguments)
         for option, calls in zip(("--before", "--call"), finding.workload, strict=True):
             arguments += [word for call in calls for word in (option, *call)]
-        return [*arguments, "--replay", str(finding.plan), *(["--strict"] if finding.id else [])]
+        return [*arguments, "--replay", str(finding.plan), *([] if finding.verdict.is_error else ["--strict"])]
 
     def _replay_command(self, finding: Finding) -> str:
         return shlex.join(["palm", "check", *self._replay_arguments(finding)])
 
 
 def _title(finding: Finding) -> str:
-    if finding.id:
+    if not finding.verdict.is_error:
         return f"question: {finding.verdict.kind} in {finding.id.replace(':', ', on ', 1)}"
     return f"error: {finding.verdict.kind} in {' and '.join(finding.workload.functions)}"
 

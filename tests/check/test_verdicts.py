@@ -35,7 +35,7 @@ def test_bug_is_an_error(check_server, server, kind, runs):
 @pytest.mark.parametrize(
     ("server", "runs"),
     [
-        ("IdsAndTimes", 22),
+        ("IdsAndTimes", 45),
         long("IdsAndTimes", 150),
         long("TokenUsedOnce", 130),
         long("Busy", 100),

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import json
 import re
-import sys
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from difflib import SequenceMatcher
-from itertools import combinations
-from random import Random
+from itertools import combinations, islice
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
@@ -21,6 +18,7 @@ from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
+from palm.testing.checker.constraints import find_simplest, values_from_schema
 from palm.testing.checker.subject import Subject
 
 MAX_VARIED = 3
@@ -31,6 +29,8 @@ _SCALARS = {int: 1, float: 1.0, str: "a", bool: True, Any: "a"}
 _DICTS = {"a": "a"}, {"a": 1}, [{"a": "a"}]
 _TEXTS = {"email": "a@example.com", "url": "https://example.com/1"}
 """The strings for parameters whose names contain these words, because servers validate them."""
+_NUMBER_WORDS = {"id", "pk", "amount", "count", "quantity", "n"}
+"""The last words of the parameters that get a number if they have no hint."""
 _GENERIC_WORDS = {"id", "name", "key"}
 
 
@@ -47,27 +47,57 @@ def generate(subject: Subject, function: str) -> Call:
     signature = subject.signatures[function]
     if options_of(signature.receiver).rpc:
         parameters = parameters_of(signature.receiver, function)
-        call = Call.of(function, {name: _simplest(parameters.hints[name]) for name in parameters.required})
+        call = Call.of(function, {name: _simplest(parameters.hints[name], name) for name in parameters.required})
     else:
         hint = signature.payload.type
-        call = Call.of(function, "a" if hint in (None, bytes) else _simplest(hint))
+        call = Call.of(function, "a" if hint in (None, bytes) else _simplest(hint, ""))
     for path, leaf in leaves(call.payload):
         for word in _TEXTS.keys() & _name_of(path, "").split("_")[-1:] if leaf == "a" else ():
-            call = call.replaced(path, _TEXTS[word])
+            if is_valid(subject, changed := call.replaced(path, _TEXTS[word])):
+                call = changed
     return call
 
 
-def _simplest(hint: Any) -> Any:
+def blank_call(subject: Subject, function: str) -> Call:
+    """Return a call with `...` for each argument."""
+    receiver = subject.signatures[function].receiver
+    if not options_of(receiver).rpc:
+        return Call.of(function, "...")
+    return Call.of(function, dict.fromkeys(parameters_of(receiver, function).required, "..."))
+
+
+def is_valid(subject: Subject, call: Call) -> bool:
+    """Whether a call satisfies the function's type hints. One that refers to a result is assumed to."""
+    signature = subject.signatures[call.function]
+    if REFERENCE in call.text:
+        return True
+    try:
+        if options_of(signature.receiver).rpc:
+            parameters_of(signature.receiver, call.function).decode(call.text.encode())
+        elif subject.takes_json(call.function):
+            json_codec_of(signature.payload.type).decode(call.text.encode())
+    except BadPayload:
+        return False
+    except Exception:  # a validator that needs the simulation, which the run will show
+        return True
+    return True
+
+
+def _simplest(hint: Any, name: str) -> Any:
     """Return the JSON of the simplest value of a type that contains nothing empty, zero or negative."""
+    if hint is Any and name.rpartition("_")[2] in _NUMBER_WORDS:
+        return 1
     if isinstance(hint, type | type(Any)) and hint in _SCALARS:
         return _SCALARS[hint]
     try:
         codec = json_codec_of(hint)
         with suppress(BadPayload):  # most aliases, constraints and unions accept a plain value
             return _first_accepted(codec.decode, ("a", 1, *(_DICTS if "dict" in repr(hint) else ())))
+        with suppress(BadPayload):
+            return _first_accepted(codec.decode, values_from_schema(hint))
         call = Call.of("", _find_filled(hint, codec.encode))
     except Exception as error:  # Hypothesis runs the user's validators and constructors
-        raise BadRequest(f"no {describe_hint(hint)} can be generated: give an example with --call") from error
+        raise BadRequest(f"no {describe_hint(hint)} can be generated") from error
     for path, leaf in leaves(call.payload):
         if leaf == "0":  # the simplest string should equal that of a plain `str`
             with suppress(BadPayload):
@@ -77,15 +107,9 @@ def _simplest(hint: Any) -> Any:
 
 
 def _find_filled(hint: Any, encode: Callable[[Any], bytes]) -> Any:
-    from hypothesis import HealthCheck, Phase, configuration, find, settings, strategies  # slow, and rarely needed
+    from hypothesis import strategies  # slow, and rarely needed
 
-    configuration.set_hypothesis_home_dir(tempfile.gettempdir())
-    # Hypothesis would parse every module of the project for constants, which takes seconds and makes nothing simpler.
-    if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):
-        vars(providers)["is_local_module_file"] = lambda path: False
-    values = strategies.from_type(hint).map(lambda value: json.loads(encode(value)))
-    options = settings(database=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate, Phase.shrink])
-    return find(values, _is_filled, settings=options, random=Random(0))
+    return find_simplest(strategies.from_type(hint).map(lambda value: json.loads(encode(value))), _is_filled)
 
 
 def _first_accepted(decode: Callable[[bytes], object], values: Sequence[Any]) -> Any:
@@ -113,11 +137,11 @@ def known_in(value: Any, default_name: str = "", *, result_index: int | None = N
     ]
 
 
-def bound(call: Call, known: Sequence[Known]) -> Call:
+def bound(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Call:
     """Replace each generated argument with a known value of the same type and a similar name, if there is one."""
     for path, leaf in leaves(call.payload):
-        if matches := _matches(path, leaf, known):
-            call = call.replaced(path, matches[0].written)
+        changed = [call.replaced(path, match.written) for match in _matches(path, leaf, known)[:MAX_VARIED]]
+        call = next(filter(is_valid, changed), call)
     return call
 
 
@@ -135,15 +159,16 @@ def with_any(call: Call, known: Sequence[Known]) -> list[Call]:
     return list(dict.fromkeys(calls))[: MAX_VARIED + 1]
 
 
-def variants(call: Call, known: Sequence[Known]) -> Iterator[Call]:
+def variants(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[Call]:
     """Yield calls that differ from `call` in one argument, and then one that swaps two arguments."""
     varied = varied_leaves(call)
     for path, leaf in varied:
         others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
-        yield call.replaced(path, others[0] if others else nth_after(leaf, 1))
+        changed = [call.replaced(path, value) for value in (*others[:1], *_neighbours(leaf))]
+        yield from islice(filter(is_valid, changed), 1)
     for (path, leaf), (other_path, other) in combinations(leaves(call.payload), 2):
         if type(leaf) is type(other) and leaf != other:
-            yield call.replaced(path, other).replaced(other_path, leaf)
+            yield from filter(is_valid, [call.replaced(path, other).replaced(other_path, leaf)])
             return
 
 
@@ -157,7 +182,15 @@ def nth_after(value: Any, distance: int) -> Any:
         return value + distance
     if digit := re.search(r"\d(?=\D*$)", value):
         return f"{value[: digit.start()]}{(int(digit[0]) + distance) % 10}{value[digit.end() :]}"
-    return chr(ord("a") + (ord(value[:1] or "a") - ord("a") + distance) % 26) + value[1:]
+    start = ord("A" if value[:1].isupper() else "a")
+    return chr(start + (ord(value[:1] or "a") - start + distance) % 26) + value[1:]
+
+
+def _neighbours(value: Any) -> list[Any]:
+    """Return other values of the same form, of which a range or a pattern is likely to allow one."""
+    if isinstance(value, str):
+        return [nth_after(value, 1), value[:-1] + nth_after(value[-1:], 1)]
+    return [value + 1, value - 1, value * 2, *([value * 1.01] if isinstance(value, float) else [])]
 
 
 def _matches(path: Path, leaf: Any, known: Sequence[Known]) -> list[Known]:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
+from typing import NamedTuple
 
 from palm.errors import BadRequest
-from palm.sim.timeline.explain import Explanation, explain, location
-from palm.sim.timeline.model import START, Step
+from palm.sim.timeline.explain import Explanation, explain
+from palm.sim.timeline.model import RETURN, START, Step
 from palm.sim.user_code.effects import Phase
-from palm.sim.user_code.origin import SourceLine
+from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.oracle import Oracle, Uncheckable, Verdict
 from palm.testing.checker.state import RESULT
@@ -22,108 +24,200 @@ from palm.testing.explorer.descriptions import describe_faults
 from palm.testing.explorer.exploration import GC_THRESHOLDS
 from palm.testing.explorer.plan import FAULTS, Plan
 from palm.testing.explorer.runner import Run
-from palm.testing.explorer.search import Coverage, Search, is_midway
+from palm.testing.explorer.search import Candidate, Coverage, Search, is_midway
 
 PAUSE_MS = 8_000
 FAULTS_PER_RANK, DELAYS_PER_RANK = 10, 24
 """After this many runs, a workload has the same priority as an untried one of the next rank."""
+PROBING_SHARE = 0.35
+"""The share of the runs that may look for new states while required runs are waiting."""
+REQUIRED_FAULT_PRIORITY = 0.3
+"""The faults below this priority are a crash after each write and before each commit, a redelivery, and a pause, a
+refusal and a lost reply at each write. Most of the others repeat one of these at the neighbouring step.
+"""
+RESERVED_RUNS = 12
+"""An optional run does not start with fewer runs left, which it would need to settle a suspicion."""
+_OUT_OF_BUDGET = "the budget ended first"
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """An error or a question. `id` names a question by its function, kind of effect and target."""
+    """An error or a question. `id` names a question by its function and target, and an error by its symptom."""
 
     verdict: Verdict
     workload: Workload
     plan: Plan
     explanation: Explanation
-    id: str = ""
+    id: str
 
 
 @dataclass(slots=True)
 class Report:
-    """The result of a check. `not_checked` gives the reason for each function that is not in `checked`."""
+    """The result of a check.
+
+    Attributes:
+        accepted_errors: The ids of the errors that occurred, but that the user has accepted.
+        not_checked: The reason for each function that is not in `checked`.
+        examples: For each function that needs other arguments, a call for the user to complete.
+        is_complete: Whether every planned run fitted into the budget.
+    """
 
     errors: list[Finding] = field(default_factory=list)
     questions: dict[str, Finding] = field(default_factory=dict)
+    accepted_errors: set[str] = field(default_factory=set)
     checked: list[str] = field(default_factory=list)
     not_checked: dict[str, str] = field(default_factory=dict)
+    examples: dict[str, Call] = field(default_factory=dict)
     runs: int = 0
     is_complete: bool = False
-    """Whether every planned run fitted into the budget."""
+
+
+class _Turn(NamedTuple):
+    """The next run of a workload. `runs` makes it, and then tells whether the run after it is required."""
+
+    is_optional: bool
+    priority: float
+    order: int
+    item: Ranked
+    runs: Iterator[bool]
 
 
 class Checker:
-    """Checks one server. Its methods raise BadRequest if the server does not start."""
+    """Checks one server. Its methods raise BadRequest if the server does not start.
 
-    def __init__(self, trials: Trials) -> None:
-        self._trials = trials
-        self._report = Report()
+    The order of the runs does not depend on the budget. All required runs come before the optional ones, and a function
+    is not checked until its own have been made and judged.
+    """
+
+    def __init__(self, trials: Trials, accepted: Collection[str] = ()) -> None:
+        self._trials, self._accepted = trials, accepted
+        self._found = Report()
+        self._workloads: Workloads | None = None
         self._oracles: dict[Workload, Oracle] = {}
         self._failed: list[Finding] = []
-        self._problems: dict[str, str] = {}
-        self._reached: set[str] = set()
-        self._tried_lines: set[SourceLine | None] = set()
+        self._queue: list[_Turn] = []
+        self._planned: set[tuple[Workload, bool]] = set()
+        self._unfinished: set[Ranked] = set()
+        """The workloads with required runs that are still to be made."""
+        self._needs_tracing: dict[str, bool] = {}
         gc.set_threshold(*GC_THRESHOLDS)
 
     def check(self, before: Sequence[Call], examples: Sequence[Call]) -> Report:
         """Check all functions, with the example calls or else with generated ones."""
-        workloads = Workloads(self._trials, examples)
-        workloads.probe(tuple(before))
-        self._explore_all(list(workloads.ranked()))
-        for function in self._trials.subject.signatures:
-            cases = [case for case in workloads.cases if case.call.function == function]
-            lines = {step.source for case in cases for step in case.effects if step.source} - self._tried_lines
-            if function in workloads.tasks:
-                self._conclude(function, "")
-            elif all(case.trial.answers[0].error for case in cases):
-                self._conclude(function, workloads.problems.get(function, "the budget ended first"))
-            elif unreached := workloads.unreached.get(function):
-                self._conclude(function, f"no call reached {location(unreached[0])}: give an example with --call")
-            elif lines and not self._report.is_complete:
-                self._conclude(function, f"the budget ended before {', '.join(map(location, sorted(lines)))}")
-            else:
-                self._conclude(function, "")
-        return self._report
+        trials, probing_runs = self._trials, 0
+        self._workloads = workloads = Workloads(trials, tuple(before), examples)
+        with suppress(OutOfBudget):
+            while self._queue or not workloads.is_done:
+                if workloads.is_done or (self._unfinished and probing_runs > PROBING_SHARE * trials.runs):
+                    self._take_turn()
+                    continue
+                runs, cases = trials.runs, len(workloads.cases)
+                workloads.probe_next_state()
+                probing_runs += trials.runs - runs
+                if len(workloads.cases) > cases:
+                    self._plan(workloads.ranked())
+            self._found.is_complete = True
+        return self.report(trials.subject.signatures)
 
     def replay(self, workload: Workload, plan: Plan) -> Report:
         """Repeat one run. If it passes, explore its workload, because a change may only have moved the bug."""
-        try:
-            with suppress(OutOfBudget):
-                self._check_run(workload, plan)
-        except Uncheckable as error:
-            raise BadRequest(str(error)) from error
-        if self._report.errors or self._report.questions:
-            self._report.is_complete = True
-        else:
-            self._explore_all([Ranked(0, workload, has_faults=bool(plan.points) and not plan.is_only_delayed)])
-        for function in workload.functions:
-            self._conclude(function, "" if self._report.is_complete else "the budget ended first")
-        return self._report
-
-    def _conclude(self, function: str, problem: str) -> None:
-        report = self._report
-        report.runs = self._trials.runs
-        problem = problem or self._problems.get(function, "" if function in self._reached else "the budget ended first")
-        if problem and not any(function in error.workload.functions for error in report.errors):
-            report.not_checked[function] = problem
-        else:
-            report.checked.append(function)
-
-    def _explore_all(self, workloads: list[Ranked]) -> None:
-        unique = {item[1:]: item for item in sorted(workloads, key=lambda item: -item.rank)}.values()
-        queue = [(item.rank, -order, item, self._explore(item)) for order, item in enumerate(unique)]
-        heapify(queue)
         with suppress(OutOfBudget):
-            while queue:
-                priority, order, item, runs = heappop(queue)
-                try:
-                    if not self._is_known_to_fail(item) and next(runs, None):
-                        priority += 1 / (FAULTS_PER_RANK if item.has_faults else DELAYS_PER_RANK)
-                        heappush(queue, (priority, order, item, runs))
-                except Uncheckable as error:
-                    self._problems.update(dict.fromkeys(item.workload.functions, str(error)))
-            self._report.is_complete = True
+            try:
+                self._check_run(workload, plan)
+            except Uncheckable as error:
+                raise BadRequest(str(error)) from error
+            if not self._found.errors and not self._found.questions:
+                self._plan([Ranked(0, workload, has_faults=bool(plan.points) and not plan.is_only_delayed)])
+            while self._queue:
+                self._take_turn()
+            self._found.is_complete = True
+        return self.report(workload.functions)
+
+    def report(self, functions: Iterable[str]) -> Report:
+        """Return the findings so far, and what the runs so far show about the functions."""
+        report = replace(self._found, checked=[], not_checked={}, examples={}, runs=self._trials.runs)
+        for function in functions:
+            callers = self._callers_of(function)
+            if any(not callers.isdisjoint(error.workload.functions) for error in report.errors):
+                report.checked.append(function)
+            elif unchecked := sorted(caller for caller in callers - {function} if self._problem_of(caller)[0]):
+                report.not_checked[function] = f"it is a task of {unchecked[0]}, which is not checked"
+            elif function not in callers or not (problem := self._problem_of(function))[0]:
+                report.checked.append(function)
+            else:
+                report.not_checked[function], needs_example = problem
+                if needs_example:
+                    report.examples[function] = self._example_of(function)
+        return report
+
+    def _callers_of(self, function: str) -> set[str]:
+        """Return the functions whose calls run this one: those that enqueue it, or else itself."""
+        enqueuing = self._workloads.callers if self._workloads else {}
+        found = [function]
+        for task in found:
+            found += sorted(enqueuing.get(task, set()).difference(found))
+        return set(found) - enqueuing.keys() or {function}
+
+    def _problem_of(self, function: str) -> tuple[str, bool]:
+        """Return why a function is not checked, or else "", and whether an example call would help."""
+        workloads, evidence = self._workloads, self._trials.evidence[function]
+        doubts = [oracle.doubt for workload, oracle in self._oracles.items() if function in workload.functions]
+        if gap := next(filter(None, [*evidence.gaps, *doubts]), ""):
+            return gap, False
+        if workloads is None:
+            is_finished = self._found.is_complete
+            oracles = self._oracles.values()
+            if oracles and not any(oracle.has_success(function) for oracle in oracles):
+                return "every call raised", False
+        else:
+            cases = [case for case in workloads.cases if case.call.function == function]
+            if all(case.has_failed for case in cases):
+                return workloads.problems.get(function, _OUT_OF_BUDGET), function in workloads.problems
+            is_finished = (
+                any(function in workload.functions for workload, _ in self._planned)
+                and all(function not in item.workload.functions for item in self._unfinished)
+                and (workloads.has_tried_near_states or not any(case.trial.effects for case in cases))
+            )
+        if not is_finished:
+            return _OUT_OF_BUDGET, False
+        unreached = self._unreached(function)
+        return unreached, bool(unreached) and workloads is not None
+
+    def _unreached(self, function: str) -> str:
+        has_examples = self._workloads is None or function not in self._workloads.generated
+        return self._trials.evidence[function].unreached(has_examples=has_examples)
+
+    def _example_of(self, function: str) -> Call:
+        assert self._workloads is not None, "a replay has its calls"
+        tried = (case.call for case in self._workloads.cases if case.call.function == function)
+        return next(tried, None) or blank_call(self._trials.subject, function)
+
+    def _plan(self, items: Iterable[Ranked]) -> None:
+        self._needs_tracing.clear()
+        for item in sorted(items, key=lambda item: item.rank):
+            if item[1:] not in self._planned:
+                self._planned.add(item[1:])
+                self._unfinished.update([item] if item.is_required else [])
+                heappush(
+                    self._queue, _Turn(not item.is_required, item.rank, len(self._planned), item, self._explore(item))
+                )
+
+    def _take_turn(self) -> None:
+        turn = heappop(self._queue)
+        item, is_required = turn.item, None
+        if not self._is_known_to_fail(item):
+            if turn.is_optional and self._workloads is not None and self._trials.runs_left < RESERVED_RUNS:
+                raise OutOfBudget
+            try:
+                is_required = next(turn.runs, None)
+            except Uncheckable as error:
+                for function in item.workload.functions:
+                    self._trials.evidence[function].gaps.append(str(error))
+        if not is_required:
+            self._unfinished.discard(item)
+        if is_required is not None:
+            priority = turn.priority + 1 / (FAULTS_PER_RANK if item.has_faults else DELAYS_PER_RANK)
+            heappush(self._queue, turn._replace(is_optional=not is_required, priority=priority))
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
         """Whether the workload would only show a bug again. A race can hide in any workload with its functions."""
@@ -134,30 +228,40 @@ class Checker:
             for error in self._failed
         )
 
-    def _explore(self, item: Ranked) -> Iterator[Trial]:
-        """Yield after each run of a workload."""
+    def _explore(self, item: Ranked) -> Iterator[bool]:
+        """Make the runs of a workload. Between two runs, yield whether the second is required."""
         baseline = self._check_run(item.workload, Plan(0))
-        yield baseline
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
         run = baseline.run if item.has_faults else _with_race_windows(baseline.run, item.workload)
         search = Search(run, Coverage(), faults, PAUSE_MS, pairs=False)
-        while (candidate := search.pop(0, 0)) is not None:
-            plan = candidate.plan
+        postponed = deque[Candidate]()
+        while (candidate := search.pop(0, 0)) is not None or postponed:
+            is_required = candidate is not None and _is_required(item, candidate, run)
+            if candidate is None:
+                candidate = postponed.popleft()
+            elif not is_required:
+                postponed.append(candidate)
+                continue
             # The state is read when everything has ended, so no fault may overlap with that.
-            if plan.points and not any(point.overlaps for point in plan.points):
-                trial = self._check_run(item.workload, plan)
-                search.record_run(candidate, trial.run)
-                yield trial
+            if candidate.plan.points and not any(point.overlaps for point in candidate.plan.points):
+                yield is_required and item in self._unfinished
+                search.record_run(candidate, self._check_run(item.workload, candidate.plan).run)
         if not item.has_faults:
-            yield self._check_run(item.workload, Plan(1))  # with random latencies
+            yield False
+            self._check_run(item.workload, Plan(1))  # with random latencies
 
     def _check_run(self, workload: Workload, plan: Plan) -> Trial:
         if workload not in self._oracles:
-            self._oracles[workload] = Oracle(self._trials, workload)
-        trial, verdict = self._oracles[workload].check(plan)
-        self._reached.update(execution.function.partition(".")[2] for execution in trial.executions)
-        self._tried_lines.update(fault.step.source for fault in trial.run.injected)
-        if verdict is not None:
+            self._oracles[workload] = Oracle(self._trials, workload, self._accepted)
+        # Some code runs only in a race or after a fault.
+        for function in workload.functions:
+            if self._needs_tracing.get(function, True):
+                self._needs_tracing[function] = bool(self._unreached(function))
+        is_traced = any(self._needs_tracing[function] for function in workload.functions)
+        trial, verdict = self._oracles[workload].check(plan, is_traced=is_traced)
+        if verdict is not None and verdict.id in self._accepted:
+            self._found.accepted_errors.add(verdict.id)
+        elif verdict is not None:
             self._record(verdict, workload, plan)
         return trial
 
@@ -166,8 +270,8 @@ class Checker:
         describe_faults(run.injected, reference)
         explanation = explain(run.timeline, reference, is_only_delayed=plan.is_only_delayed)
         if verdict.is_error:
-            errors = self._report.errors
-            self._failed.append(finding := Finding(verdict, workload, plan, explanation))
+            errors = self._found.errors
+            self._failed.append(finding := Finding(verdict, workload, plan, explanation, verdict.id))
             if all((one.verdict.kind, one.workload.functions) != (verdict.kind, workload.functions) for one in errors):
                 errors.append(finding)
         elif len(workload.calls) == 1 or not plan.points or plan.is_only_delayed:  # others add no new repetition
@@ -175,7 +279,17 @@ class Checker:
             for target in targets or [RESULT]:
                 id = f"{self._trials.subject.name}.{workload.calls[0].function}:{target}"
                 on_target = replace(verdict, difference=verdict.difference.on(target))
-                self._report.questions.setdefault(id, Finding(on_target, workload, plan, explanation, id))
+                self._found.questions.setdefault(id, Finding(on_target, workload, plan, explanation, id))
+
+
+def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:
+    """Whether a run is the first with its kind of fault at an operation of the user's code."""
+    moments = {(point.kind, point.number) for point in candidate.plan.points[:1]}
+    steps = [step for step in baseline.timeline.steps if (step.kind, step.number) in moments]
+    is_users = any(
+        step.source or step.stack and not step.is_in_background or step.kind in (START, RETURN) for step in steps
+    )
+    return item.is_required and is_users and candidate.priority < (REQUIRED_FAULT_PRIORITY if item.has_faults else 1)
 
 
 def _with_race_windows(run: Run, workload: Workload) -> Run:

@@ -16,6 +16,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
@@ -57,6 +58,7 @@ _FILE_EVENTS: dict[str, tuple[tuple[int, int | None], ...]] = {
 _EVENTS = frozenset({*_NETWORK_EVENTS, *_PROCESS_EVENTS, *_FILE_EVENTS, "sqlite3.connect"})
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)")
+_BYTECODE_WRITER = SourceFileLoader.set_data.__code__
 _POSTGRES_FILES = backend.__file__, server.__file__
 _CONNECT_LATER = "connect in the constructor, `on_start` or a function, where the service is simulated"
 
@@ -80,20 +82,26 @@ class Guard:
         self._sim: Simulation | None = None
         self._lifted_in: int | None = None
         self._real_connect = sqlite3.connect
+        sys.pycache_prefix = sys.pycache_prefix and os.path.abspath(sys.pycache_prefix)
         os.chdir(self.folder)
         tempfile.tempdir = os.environ["TMPDIR"] = str(self.scratch)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]
-        sqlite.relocate = self._relocate
+        sqlite.relocate = self.relocate
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")
         patch_drivers(self._postgres_url, self._refuse, self._check_path)
         sys.addaudithook(self._on_event)
 
-    def keep_files(self) -> None:
-        """Make every run start with the files that the folder has now."""
-        self._copy(self.folder, self._initial)
+    def save_files(self) -> Path:
+        """Return a copy of the folder as it is now."""
+        self._copy(self.folder, copy := Path(tempfile.mkdtemp(dir=self.scratch)))
+        return copy
+
+    def keep_files(self, saved: Path | None = None) -> None:
+        """Make every run start with the files that were saved, or else with those that the folder has now."""
+        self._copy(saved or self.folder, self._initial)
 
     def reset_files(self) -> None:
         for path in self.folder.iterdir():
@@ -155,10 +163,10 @@ class Guard:
         return f"{path}/".startswith((f"{self.folder}/", f"{self.scratch}/", f"{self._initial}/"))
 
     def _refuse_unless_own(self, action: str) -> None:
-        """Allow only the command's output, and the management of the simulator's PostgreSQL server."""
+        """Allow only the command's output, Python's bytecode, and the management of the simulator's PostgreSQL."""
         frame: FrameType | None = sys._getframe()
         while frame is not None and not is_user_file(frame.f_code.co_filename):
-            if frame.f_code.co_filename in _POSTGRES_FILES:
+            if frame.f_code.co_filename in _POSTGRES_FILES or frame.f_code is _BYTECODE_WRITER:
                 return
             frame = frame.f_back
         if self._lifted_in != threading.get_native_id():
@@ -183,7 +191,7 @@ class Guard:
             shared = server.shared_server()  # it is in use during the migration too, before `postgres` returns
             return shared.url if shared.is_in_use else self._sim.postgres()
 
-    def _relocate(self, database: Any, is_uri: bool) -> Any:
+    def relocate(self, database: Any, is_uri: bool) -> Any:
         """Replace an SQLite database outside the folder with one inside it."""
         path = sqlite.path_of(database, is_uri)
         if not path or self._is_inside(path):
@@ -194,7 +202,7 @@ class Guard:
 
     def _connect_sqlite(self, database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
         connection: sqlite3.Connection = self._real_connect(
-            self._relocate(database, options.get("uri", False)), *args, **options
+            self.relocate(database, options.get("uri", False)), *args, **options
         )
         connection.set_authorizer(self._authorize)
         return connection

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import permutations
 
 from palm.sim.timeline.model import RETURN
+from palm.sim.timeline.races import likeliest_race
+from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.error_ids import error_id
+from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
@@ -22,6 +26,8 @@ CONFIRMING_STARTS_S = {2: 353, 3: 787, 4: 1_499}
 """The further seeds with which the serial orders run before an error is reported, to reveal rarer random values, and
 the times at which those runs begin. A fault can delay a call by minutes, so this reveals its time in any encoding.
 """
+MAX_ID_SOURCES = 6
+"""How many counters of a workload are studied. Each takes a run."""
 _MESSAGE_KINDS = ("mail", "http", "redis")
 _SERIAL = Script(is_serial=True)
 _UNDECIDED = ("FateUnknown", "DeadLettered")
@@ -34,12 +40,15 @@ class Uncheckable(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """How a run differs from the nearest serial outcome. `detail` is the text of an exception or a hang."""
+    """How a run differs from the nearest serial outcome. `detail` is the text of an exception or a hang, and `id`
+    names an error that has been confirmed.
+    """
 
     kind: str
     trial: Trial
     difference: Difference
     detail: str = ""
+    id: str = ""
 
     @property
     def is_error(self) -> bool:
@@ -49,51 +58,111 @@ class Verdict:
 class Oracle:
     """The serial outcomes of one workload. Raises Uncheckable if they cannot be recorded."""
 
-    def __init__(self, trials: Trials, workload: Workload) -> None:
-        self._trials, self._workload = trials, workload
+    def __init__(self, trials: Trials, workload: Workload, accepted: Collection[str]) -> None:
+        """`accepted` has the ids of the errors whose outcomes count as serial ones."""
+        self._trials, self._workload, self._accepted = trials, workload, accepted
         self._orders = list(dict.fromkeys(permutations(workload.calls)))
-        self._plain = [self._run_serially(order, Plan(0), _SERIAL) for order in self._orders]
+        # A replay has no other runs from which to learn what the functions do.
+        is_first = not all(trials.evidence[function].executed for function in workload.functions)
+        self._plain = [self._run_serially(one, Plan(0), replace(_SERIAL, is_traced=is_first)) for one in self._orders]
         self.reference = self._plain[0].run.timeline
         """A run without faults, which shows what an interrupted function would have done next."""
+        self.doubt = ""
+        """Why a run that has raised a suspicion could not be judged."""
         self._serial = list(self._plain)
         self._twins: list[tuple[list[Fact], list[Fact]]] = []
+        self._ids = GeneratedIds()
         self._is_confirmed = False
-        self._excused: set[Hashable] = set()
+        self._unstudied = sources_in((step for one in self._plain for step in one.effects), self._plain[0].redis_urls)
         executions = [execution for trial in self._plain for execution in trial.executions]
         self._writers = {one.function.partition(".")[2] for one in executions if any(step.writes for step in one.steps)}
-        if len(workload.calls) > 1 and any(map(is_task, executions)):
+        self._concurrent = Script(has_tasks=any(map(is_task, executions)))
+        if len(workload.calls) > 1 and self._concurrent.has_tasks:
             deferring = replace(_SERIAL, defers_tasks=True)
             self._serial += [self._run_serially(order, Plan(0), deferring) for order in self._orders]
         self._apply_masks()
 
-    def check(self, plan: Plan) -> tuple[Trial, Verdict | None]:
+    def check(self, plan: Plan, *, is_traced: bool) -> tuple[Trial, Verdict | None]:
         """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is."""
         has_fault = bool(plan.points) and not plan.is_only_delayed
+        script = replace(self._concurrent, must_retry=partial(self._is_rejected, has_fault), is_traced=is_traced)
+        trial = self._trials.run(self._workload, plan, script)
+        earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
+        with self._trials.settling():
+            verdict = self._settle(trial, has_fault)
+        self.doubt = earlier_doubt or self._hidden_race(trial)
+        if verdict is not None and verdict.id in self._accepted and verdict.kind != HANG:
+            self._serial.append(verdict.trial)
+            self._apply_masks()
+        return trial, verdict
 
-        def is_rejected(answer: Answer) -> bool:
-            return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
+    def has_success(self, function: str) -> bool:
+        """Whether a call of the function returns in some serial order."""
+        return any(not one.error and one.call.function == function for trial in self._plain for one in trial.answers)
 
-        def is_declined(answer: Answer) -> bool:
-            may_be_busy = not answer.error and (has_fault or answer.call.function in self._writers)
-            return is_rejected(answer) or (may_be_busy and self._is_new(answer))
-
-        trial = self._trials.run(self._workload, plan, Script(must_retry=is_rejected))
+    def _settle(self, trial: Trial, has_fault: bool) -> Verdict | None:
+        """Judge a run, and make the further runs that could excuse it."""
         if not self._twins and not self._is_serializable(trial):
             self._learn_masks(1, replace(_SERIAL, is_slow=True))
         verdict = self._judge(trial, has_fault)
-        if verdict is None or not verdict.is_error:
-            return trial, verdict
-        symptom = has_fault, verdict.kind, *(frozenset(facts.items()) for facts in verdict.difference)
-        if symptom in self._excused:
-            return trial, None
+        if _is_error(verdict) and self._unstudied:
+            self._learn_ids()
+            verdict = self._judge(trial, has_fault)
+        if not _is_error(verdict):
+            return verdict
         # The server may only have been busy, or may repair the damage later.
         self._confirm_masks()
-        patient = self._trials.run(self._workload, plan, Script(is_patient=True, must_retry=is_declined))
-        verdicts = [self._judge(one, has_fault) for one in (trial, patient)]
-        if all(verdict and verdict.is_error for verdict in verdicts):
-            return trial, verdicts[has_fault and verdicts[1] is not None and verdicts[1].kind != RACE]
-        self._excused.add(symptom)
-        return trial, next(verdict for verdict in verdicts if not (verdict and verdict.is_error))
+        script = replace(self._concurrent, is_patient=True, must_retry=partial(self._is_declined, has_fault))
+        patient = self._trials.run(self._workload, trial.run.plan, script)
+        verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
+        if not _is_error(verdict):
+            return verdict
+        if not _is_error(later):
+            return later
+        assert verdict is not None and later is not None, "both are errors"
+        return self._named(later if has_fault and later.kind != RACE else verdict)
+
+    def _is_rejected(self, has_fault: bool, answer: Answer) -> bool:
+        return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
+
+    def _is_declined(self, has_fault: bool, answer: Answer) -> bool:
+        may_be_busy = not answer.error and (has_fault or answer.call.function in self._writers)
+        return self._is_rejected(has_fault, answer) or (may_be_busy and self._is_new(answer))
+
+    def _named(self, verdict: Verdict) -> Verdict:
+        cause = verdict.detail.partition(":")[0]
+        if verdict.kind == HANG:
+            stuck = [one.effects[-1] for one in verdict.trial.executions if not one.outcome and one.effects]
+            cause = " ".join(sorted({step.description.partition(" ")[0] for step in stuck}))
+        id = error_id(self._trials.subject.name, self._workload, verdict.kind, verdict.difference, cause)
+        return replace(verdict, id=id)
+
+    def _hidden_race(self, trial: Trial) -> str:
+        """Describe a race on a value that is masked as a whole, so that a lost update would not show."""
+        hidden = {fact.place: fact for fact in trial.state if self._masks.hides(fact)}
+        race = likeliest_race(trial.executions) if hidden else None
+        for target in targets_of(race.write) if race else ():
+            if target.name in hidden:
+                return f"two calls raced on {hidden[target.name].target}, whose value differs in every run"
+        return ""
+
+    def _learn_ids(self) -> None:
+        for source in self._unstudied[:MAX_ID_SOURCES]:
+            twice = self._workload._replace(calls=self._workload.calls * 2)
+            trial = self._trials.run(twice, Plan(0), replace(_SERIAL, advanced=source))
+            self._ids.learn(source, trial.advances, trial.facts)
+        self._unstudied = []
+        self._apply_masks()
+
+    def _outcome(self, facts: Iterable[Fact]) -> Outcome:
+        return self._masks.apply(self._ids.marked(facts))
+
+    def _skipped_ids(self, trial: Trial) -> Verdict | None:
+        """Return a question if a counter has issued more ids than in any serial order. Some numbers allow no gaps."""
+        actual, *serial = (Counter(filter(self._ids.is_counter, one.state)) for one in (trial, *self._serial))
+        if actual in serial:
+            return None
+        return Verdict(REPEATED, trial, Difference(serial[0] - actual, actual - serial[0]))
 
     def _run_serially(self, calls: Sequence[Call], plan: Plan, script: Script) -> Trial:
         trial = self._trials.run(self._workload._replace(calls=tuple(calls)), plan, script)
@@ -108,8 +177,8 @@ class Oracle:
         self._apply_masks()
 
     def _apply_masks(self) -> None:
-        self._masks = Masks(self._twins)
-        self._outcomes = [self._masks.apply(trial.facts) for trial in self._serial]
+        self._masks = Masks([(self._ids.marked(one), self._ids.marked(other)) for one, other in self._twins])
+        self._outcomes = [self._outcome(trial.facts) for trial in self._serial]
         self._places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
 
     def _confirm_masks(self) -> None:
@@ -121,11 +190,11 @@ class Oracle:
                 self._learn_masks(seed, replace(_SERIAL, start_s=start_s))
 
     def _is_serializable(self, trial: Trial) -> bool:
-        facts = self._masks.apply(trial.facts).facts
+        facts = self._outcome(trial.facts).facts
         return any(facts == outcome.facts for outcome in self._outcomes)
 
     def _is_new(self, answer: Answer) -> bool:
-        facts = self._masks.apply([answer.fact]).facts
+        facts = self._outcome([answer.fact]).facts
         return answer.error not in _UNDECIDED and not any(facts <= outcome.facts for outcome in self._outcomes)
 
     def _judge(self, trial: Trial, has_fault: bool) -> Verdict | None:
@@ -133,12 +202,14 @@ class Oracle:
             return Verdict(HANG, trial, Difference(Counter(), Counter()), str(trial.run.error))
         if trial.problem:
             raise Uncheckable(trial.problem)
-        outcome = self._masks.apply(trial.facts)
+        outcome = self._outcome(trial.facts)
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
         if trial.exit and not has_fault:  # after a fault, a server may exit in order to be restarted
             return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
-        if (not gap.size and nearest.links == outcome.links) or self._has_reported_fault(trial, gap):
+        if not gap.size and nearest.links == outcome.links:
+            return self._skipped_ids(trial)
+        if self._has_reported_fault(trial, gap):
             return None
         if not gap.size:
             gap = self._difference(outcome.numbered, nearest.numbered)
@@ -184,7 +255,7 @@ class Oracle:
             if is_only_answer or not gap.missing or (is_single and not _state(gap.missing)):
                 return gap
         for repeating in self._repeating:
-            twice = self._difference(outcome.facts, self._masks.apply(repeating.facts).facts)
+            twice = self._difference(outcome.facts, self._outcome(repeating.facts).facts)
             has_known_answers = is_single or all(fact.kind != RESULT for fact in twice.extra)
             for gap in gaps if has_known_answers else ():
                 if _places(gap.missing).isdisjoint(_places(twice.missing)):
@@ -203,6 +274,10 @@ class Oracle:
                     plan = Plan(0, (Point("duplicate", "after", RETURN, step.number),))
                     trials.append(self._run_serially(order, plan, _SERIAL))
         return [trial for trial in trials if trial.run.error is None]
+
+
+def _is_error(verdict: Verdict | None) -> bool:
+    return verdict is not None and verdict.is_error
 
 
 def _state(facts: Iterable[Fact]) -> list[Fact]:

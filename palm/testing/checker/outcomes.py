@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable
 from typing import NamedTuple
 
+from palm.testing.checker.generated_ids import MARK
 from palm.testing.checker.state import Fact
 
 _TIME = re.compile(
@@ -78,11 +79,16 @@ class Masks:
             Counter(self._masked(fact, numbers) for _, fact in pairs),
         )
 
+    def hides(self, fact: Fact) -> bool:
+        """Whether a whole value is masked, although it may hold more than the part that varies."""
+        whole = [name for name, text in fact.fields if not name or "\\x" in text or "\\u00" in text]
+        return fact.target in self._targets or any((fact.target, name) in self._fields for name in whole)
+
     def _applied(self, twins: Collection[tuple[list[Fact], list[Fact]]]) -> list[tuple[Counter[Fact], Counter[Fact]]]:
         return [(self.apply(one).facts, self.apply(other).facts) for one, other in twins]
 
     def _is_id(self, word: str) -> bool:
-        return word not in self._stable and _shape(word) in self._id_shapes
+        return word.startswith(MARK) or (word not in self._stable and _shape(word) in self._id_shapes)
 
     def _masked(self, fact: Fact, numbers: dict[str, int] | None) -> Fact:
         def placeholder(match: re.Match[str]) -> str:

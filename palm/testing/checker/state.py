@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,6 +17,8 @@ from typing import Any, NamedTuple
 
 from palm.sim.services.postgres.server import NAME, shared_server
 from palm.sim.services.postgres.wire import Wire, startup_message
+from palm.tasks.names import task_name
+from palm.tasks.records import parse_queue
 from palm.testing.checker.calls import leaves, parse
 from palm.testing.simulate import Simulation
 
@@ -23,7 +26,8 @@ RESULT, TASK = "result", "task"
 
 _SQLITE_HEADER = b"SQLite format 3\0"
 _IGNORED_FILES = ("-journal", "-wal", "-shm", ".log")
-_ROW_ID = "SELECT name FROM pragma_table_info(?) WHERE pk AND upper(type) = 'INTEGER'"
+_SQLITE_TABLES = """SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%'
+    AND name NOT LIKE 'palm\\_%' ESCAPE '\\' ORDER BY name"""
 _POSTGRES_TABLES = """SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND relname NOT LIKE 'palm\\_%'
     AND relnamespace::regnamespace::text !~ '^(pg_|information_schema$)' ORDER BY relname"""
 
@@ -76,25 +80,52 @@ def offset_sequences(sim: Simulation, first: int) -> None:
             )
 
 
+def sqlite_files(sim: Simulation) -> list[Path]:
+    return [path for path in _paths(sim) if path.read_bytes().startswith(_SQLITE_HEADER)]
+
+
+def row_id_of(database: sqlite3.Connection, table: str) -> str:
+    """Return the column for which SQLite can generate keys, or "" if the table has none."""
+    keys = database.execute("SELECT name, upper(type) FROM pragma_table_info(?) WHERE pk", [table]).fetchall()
+    return keys[0][0] if [kind for _, kind in keys] == ["INTEGER"] else ""
+
+
+def waiting_tasks(sim: Simulation) -> list[str]:
+    """Return the names of the tasks that were enqueued, and of which none has ever started."""
+    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
+        rows = tx.execute("SELECT queue, payload, attempts FROM palm_tasks WHERE state != 'cancelled'")
+    attempts = Counter[str]()
+    for queue, payload, count in rows:
+        route = parse_queue(queue).text
+        attempts[task_name(route, bytes(payload)) or route] += count
+    return sorted(name for name, count in attempts.items() if not count)
+
+
+def _paths(sim: Simulation) -> list[Path]:
+    paths = sorted(sim.folder.rglob("*"))
+    return [
+        path for path in paths if path.is_file() and not path.is_symlink() and not path.name.endswith(_IGNORED_FILES)
+    ]
+
+
 def _files(sim: Simulation) -> Iterator[Fact]:
-    for path in sorted(sim.folder.rglob("*")):
-        if path.is_file() and not path.is_symlink() and not path.name.endswith(_IGNORED_FILES):
-            content = path.read_bytes()
-            if content.startswith(_SQLITE_HEADER):
-                yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
-            else:
-                name = str(path.relative_to(sim.folder))
-                yield from (Fact.of("file", name, parse(line)) for line in content.splitlines())
+    for path in _paths(sim):
+        content = path.read_bytes()
+        if content.startswith(_SQLITE_HEADER):
+            yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
+        else:
+            name = str(path.relative_to(sim.folder))
+            yield from (Fact.of("file", name, parse(line)) for line in content.splitlines())
 
 
 def _sqlite(path: Path, statements: list[str]) -> Iterator[Fact]:
     with closing(sqlite3.Connection(path, timeout=0)) as database:
         database.text_factory = lambda data: data.decode(errors="backslashreplace")
-        tables = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name"
-        for (table,) in database.execute(tables).fetchall():
+        for (table,) in database.execute(_SQLITE_TABLES).fetchall():
             rows = database.execute('SELECT * FROM "{}"'.format(table.replace('"', '""')))
             columns = [column[0] for column in rows.description]
-            generated = {key: "<id>" for (key,) in database.execute(_ROW_ID, [table]) if _omits(statements, table, key)}
+            key = row_id_of(database, table)
+            generated = {key: "<id>"} if key and _omits(statements, table, key) else {}
             yield from (Fact.of("table", table, dict(zip(columns, row, strict=True)) | generated) for row in rows)
 
 

@@ -40,6 +40,11 @@ class Subject:
                 f"it has {', '.join(self.signatures)}"
             )
 
+    def has_task(self, name: str) -> bool:
+        """Whether a task, named by its route or its Django name, is one of the functions."""
+        owner, _, function = name.rpartition(".")
+        return owner in (self.name, self.server.__module__) and function in self.signatures
+
     def takes_json(self, function: str) -> bool:
         signature = self.signatures[function]
         return options_of(signature.receiver).rpc or is_json(*signature.payload)

@@ -6,8 +6,8 @@ import asyncio
 import gc
 import inspect
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -24,9 +24,13 @@ from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
 from palm.tasks.states import IS_FINISHED
 from palm.testing.checker.calls import Call, Workload, parse
+from palm.testing.checker.django_project import start_workers
+from palm.testing.checker.evidence import Evidence
+from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
-from palm.testing.checker.state import RESULT, Fact, offset_sequences, read_state
+from palm.testing.checker.state import RESULT, Fact, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
+from palm.testing.checker.unreached import Executed, tracing
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits
 from palm.testing.explorer.module_state import ModuleState
@@ -77,6 +81,9 @@ class Script:
         defers_tasks: Whether tasks start only after the last call, in their order.
         is_patient: Whether to wait long for background work, and before a retry.
         must_retry: Selects the answers after which the caller tries once more.
+        has_tasks: Whether the calls are known to enqueue tasks, which must be able to start at once.
+        advanced: A source of ids that issues huge ones.
+        is_traced: Whether to record the code that runs, which is slow.
     """
 
     is_serial: bool = False
@@ -85,6 +92,9 @@ class Script:
     defers_tasks: bool = False
     is_patient: bool = False
     must_retry: Callable[[Answer], bool] = lambda answer: False
+    has_tasks: bool = False
+    advanced: IdSource | None = None
+    is_traced: bool = field(default=False, compare=False)
 
 
 @dataclass(slots=True)
@@ -97,6 +107,9 @@ class Trial:
         executions: The functions that ran after `before`, including tasks.
         exit: The line at which the server first ended its own process, if it did.
         problem: Why the run shows nothing about the server, such as a call that the simulator refused.
+        executed: The code that the calls ran, if they were traced.
+        waiting_tasks: The names of the tasks that never started.
+        advances: The ids of the script's `advanced` source.
     """
 
     run: Run = field(init=False)
@@ -107,6 +120,14 @@ class Trial:
     executions: list[Execution] = field(default_factory=list)
     exit: str = ""
     problem: str = ""
+    executed: Executed = field(default_factory=dict)
+    waiting_tasks: list[str] = field(default_factory=list)
+    redis_urls: tuple[str, ...] = ()
+    advances: list[Advance] = field(default_factory=list)
+
+    @property
+    def effects(self) -> list[Step]:
+        return [step for execution in self.executions for step in execution.effects]
 
     @property
     def facts(self) -> list[Fact]:
@@ -114,13 +135,19 @@ class Trial:
 
 
 class Trials:
-    """Runs workloads of one server until the budget is spent."""
+    """Runs workloads of one server until the budget is spent.
+
+    Attributes:
+        evidence: For each function, what the runs that called no other function have shown.
+    """
 
     def __init__(self, subject: Subject, guard: Guard, budget_s: float, max_runs: int) -> None:
         self.subject = subject
         self.runs = 0
-        self.on_run: Callable[[float], object] = lambda spent_share: None
+        self.before_run: Callable[[], object] = lambda: None
+        self.evidence = {function: Evidence() for function in subject.signatures}
         self._guard = guard
+        self._is_settling = False
         self._budget_s, self._max_runs = budget_s, max_runs
         self._began_s = cpu_time_s()
         self._serial: dict[tuple[Workload, Plan, Script], Trial] = {}
@@ -132,6 +159,19 @@ class Trials:
     def spent_share(self) -> float:
         return max((cpu_time_s() - self._began_s) / self._budget_s, self.runs / self._max_runs)
 
+    @property
+    def runs_left(self) -> int:
+        return self._max_runs - self.runs
+
+    @contextmanager
+    def settling(self) -> Iterator[None]:
+        """Let the few runs that settle a suspicion exceed the CPU time, though not the number of runs."""
+        self._is_settling = True
+        try:
+            yield
+        finally:
+            self._is_settling = False
+
     def run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         """Raises OutOfBudget instead of starting a run that the budget does not allow."""
         if not script.is_serial:
@@ -141,8 +181,10 @@ class Trials:
         return self._serial[key]
 
     def _run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
-        if self.runs >= FREE_RUNS and self.spent_share >= 1:
+        is_spent = self.runs_left <= 0 if self._is_settling else self.spent_share >= 1
+        if self.runs >= FREE_RUNS and is_spent:
             raise OutOfBudget
+        self.before_run()
         trial = Trial()
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
@@ -165,12 +207,25 @@ class Trials:
             trial.problem = trial.problem or describe_error(run.error)
         if trial.exit and script.is_serial and not plan.points:
             trial.problem = trial.problem or f"the process exits at {trial.exit}"
+        # One line of the user's can lead to many operations in a helper or a library.
+        run.opportunities = [one._replace(site=(one.site, one.step.stack)) for one in run.opportunities]
+        self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
         self.runs += 1
         if self.runs <= FREE_RUNS:
             self._began_s = cpu_time_s()
         gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
-        self.on_run(self.spent_share)
         return trial
+
+    def _add_evidence(self, functions: Sequence[str], trial: Trial, *, is_plain: bool) -> None:
+        # A task of the server itself that does not start in time is checked by direct calls.
+        waiting = [name for name in trial.waiting_tasks if is_plain and not self.subject.has_task(name)]
+        for evidence in [self.evidence[function] for function in functions]:
+            is_own = len(functions) == 1 or not evidence.executed
+            evidence.add_code(trial.executed, is_own=is_own)
+            if is_own:
+                evidence.add_steps(trial.effects)
+                evidence.gaps += [f"its task {name} did not run" for name in waiting]
+                evidence.gaps += [effect.text for effect in trial.run.unseen]
 
 
 def is_task(execution: Execution) -> bool:
@@ -191,17 +246,25 @@ class _Caller:
         for call in workload.before:
             trial.before += self._call_all([call])
         offset_sequences(sim, 1_000_000 * (1 + seed % 1000))
+        if script.advanced is not None:
+            trial.advances = advance(script.advanced, sim, self._subject.name)
+        waiting_before = waiting_tasks(sim) if script.is_serial else []
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
         try:
-            for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
-                trial.first_answers += self._call_all(calls, settles=not script.defers_tasks)
-            if script.defers_tasks:
-                self._settle()
-            trial.answers = [self._retried(answer) for answer in trial.first_answers]
+            with tracing(trial.executed) if script.is_traced else nullcontext():
+                for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
+                    trial.first_answers += self._call_all(calls, settles=not script.defers_tasks)
+                if script.defers_tasks:
+                    self._settle()
+                trial.answers = [self._retried(answer) for answer in trial.first_answers]
         finally:
             trial.executions = sim.timeline.executions[first:]
         trial.state = read_state(sim)
+        if script.is_serial:
+            trial.waiting_tasks = [name for name in waiting_tasks(sim) if name not in waiting_before]
+            servers = sim.services.redis.items()
+            trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)
 
     def _start(self) -> None:
         sim, subject = self._sim, self._subject
@@ -213,6 +276,8 @@ class _Caller:
         service_s = 0.06 if self._script.is_slow else None
         functions = list(subject.signatures)
         sim.serve(subject.server, name=subject.name, instances=2, functions=functions, service_s=service_s)
+        if self._script.has_tasks:
+            start_workers(sim)
         sim.let_servers_start()
         for instance in sim.cluster.failed_starts():
             raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}")

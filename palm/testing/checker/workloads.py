@@ -7,9 +7,9 @@ tried again, with the values that have appeared so far.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter, deque
 from collections.abc import Hashable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -20,16 +20,19 @@ from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
-from palm.testing.checker.trials import OutOfBudget, Script, Trial, Trials, is_task
-from palm.testing.checker.unreached import unreached_calls
+from palm.testing.checker.generated_ids import sources_in
+from palm.testing.checker.trials import Script, Trial, Trials, is_task
+from palm.testing.checker.unreached import is_framework
 from palm.testing.explorer.plan import Plan
 
 MAX_DEPTH = 3
 """The most calls that are combined to create a state."""
-MAX_SHARE = 0.35
-"""The share of the budget after which no further state is tried."""
 MAX_REPEATS = 11
 """How often a call is repeated in search of a limit, such as a quota."""
+
+_FRAMEWORK_TABLE = re.compile(
+    r"(django|alembic|celery|flyway|yoyo|aerich)(_\w*)?|auth_permission|auth_\w+_permissions|_?(schema_)?migrations?"
+)
 
 
 class Case(NamedTuple):
@@ -43,8 +46,10 @@ class Case(NamedTuple):
     rival: Call | None = None
 
     @property
-    def effects(self) -> list[Step]:
-        return [step for execution in self.trial.executions for step in execution.effects]
+    def has_failed(self) -> bool:
+        """Whether the call or one of its tasks has raised."""
+        outcomes = {execution.message: execution.outcome for execution in self.trial.executions if is_task(execution)}
+        return bool(self.trial.answers[0].error) or "raised" in outcomes.values()
 
 
 class Ranked(NamedTuple):
@@ -54,81 +59,83 @@ class Ranked(NamedTuple):
     workload: Workload
     has_faults: bool
 
+    @property
+    def is_required(self) -> bool:
+        """Whether its functions are not checked without it: it races two calls, or injects faults into one."""
+        return len(self.workload.calls) <= (1 if self.has_faults else 2)
+
 
 class Workloads:
-    """Generates the workloads of one server.
+    """Generates the workloads of one server. Raises BadRequest if the state after `before` cannot be reached.
 
     Attributes:
         cases: A call for each path through a function that has been found.
         problems: For each function, the first reason why a call of it failed.
-        tasks: The functions that other functions enqueue. They are checked through those.
-        unreached: For each function that wrote nothing, the lines that its calls did not reach.
+        callers: For each function that other functions enqueue, those functions. It is checked through them.
+        generated: The simplest call of each function that has no examples.
     """
 
-    def __init__(self, trials: Trials, examples: Sequence[Call]) -> None:
+    def __init__(self, trials: Trials, before: tuple[Call, ...], examples: Sequence[Call]) -> None:
         self.cases: list[Case] = []
         self.problems: dict[str, str] = {}
-        self.tasks: set[str] = set()
-        self.unreached: dict[str, list[SourceLine]] = {}
+        self.callers: dict[str, set[str]] = {}
+        self.generated: dict[str, Call] = {}
         self._trials = trials
-        self._examples = examples
-        self._generated: dict[str, Call] = {}
+        self._before, self._examples = before, examples
         self._paths: set[Hashable] = set()
+        self._is_valid = partial(arguments.is_valid, trials.subject)
         for function in trials.subject.signatures:
             try:
                 if all(example.function != function for example in examples):
-                    self._generated[function] = arguments.generate(trials.subject, function)
+                    self.generated[function] = arguments.generate(trials.subject, function)
             except BadRequest as error:
                 self.problems[function] = str(error)
-
-    def probe(self, before: tuple[Call, ...]) -> None:
-        """Find the cases, starting in the state after `before`. Raises BadRequest if that state cannot be reached."""
         start = self._run(before, [])
         if start.problem or start.run.error:
             raise BadRequest(start.problem or str(start.run.error))
         for answer in start.before:
             if answer.error:
                 raise BadRequest(f"--before {answer.call} raised {answer.error}: {answer.value}")
-        rows = [
+        self._rows = [
             Known(f"{fact.place}.{name}", value, value)
             for fact in start.state
-            for name, text in (fact.fields if fact.kind == "table" else ())
+            if fact.kind == "table" and not _FRAMEWORK_TABLE.fullmatch(fact.place)
+            for name, text in fact.fields
             if type(value := json.loads(text)) in (int, str)
         ]
-        states = deque([(before, start)])
-        with suppress(OutOfBudget):
-            while states and (not self.cases or self._trials.spent_share < MAX_SHARE):
-                prefix, base = states.popleft()
-                for case in self._probe_state(prefix, base, rows):
-                    if case.changes_state and len(prefix) - len(before) < MAX_DEPTH:
-                        states.append(((*prefix, case.call), case.trial))
-                        if prefix == before:
-                            self._probe_limit(case)
-                # A transfer, for example, has two arguments of one type, and does nothing without two accounts.
-                needs_two = any(map(_has_equal_arguments, self._idle_calls()))
-                if len(prefix) == len(before) + 1 and needs_two and (sibling := _sibling(prefix[-1])):
-                    trial = self._run(prefix, [sibling])
-                    if trial.answers and not trial.answers[0].error:
-                        states.append(((*prefix, sibling), trial))
-            self._find_unreached()
+        self._states = deque([(before, start)])
 
-    def _find_unreached(self) -> None:
-        """Look for the lines that generated calls miss, in the functions that wrote nothing."""
-        for function in self._generated:
-            cases = [case for case in self.cases if case.call.function == function]
-            if cases and not any(step.writes for case in cases for step in case.effects):
-                receiver = self._trials.subject.signatures[function].receiver
-                self.unreached[function] = unreached_calls(receiver, partial(self._repeat, cases))
+    @property
+    def is_done(self) -> bool:
+        return not self._states
 
-    def _repeat(self, cases: list[Case]) -> None:
-        for case in cases:
-            self._trials.run(Workload(case.before, (case.call,)), Plan(0), Script())
+    @property
+    def has_tried_near_states(self) -> bool:
+        """Whether all functions have been tried in each state that one call can create."""
+        return self.is_done or len(self._states[0][0]) > len(self._before) + 1
+
+    def probe_next_state(self) -> None:
+        """Try all functions in one more state."""
+        prefix, base = self._states[0]
+        depth = len(prefix) - len(self._before)
+        for case in self._probe_state(prefix, base, self._rows):
+            if case.changes_state and depth < MAX_DEPTH:
+                self._states.append(((*prefix, case.call), case.trial))
+                if depth == 0:
+                    self._probe_limit(case)
+        # A transfer, for example, has two arguments of one type, and does nothing without two accounts.
+        needs_two = any(map(_has_equal_arguments, self._idle_calls()))
+        if depth == 1 and needs_two and (sibling := _sibling(prefix[-1])):
+            trial = self._run(prefix, [sibling])
+            if trial.answers and not trial.answers[0].error:
+                self._states.append(((*prefix, sibling), trial))
+        self._states.popleft()
 
     def ranked(self) -> Iterator[Ranked]:
         seen = Counter[str]()
         for case in sorted(self.cases, key=lambda case: not case.changes_state):
             call, function = case.call, case.call.function
-            if function in self.tasks or (case.trial.answers[0].error and not case.effects):
+            if function in self.callers or (case.trial.answers[0].error and not case.trial.effects):
                 continue
             rank = seen[function] / 4 + (not case.changes_state)
             seen[function] += 1
@@ -136,7 +143,7 @@ class Workloads:
                 yield Ranked(0, Workload(case.before, (call, case.rival)), False)
                 continue
             yield Ranked(rank, Workload(case.before, (call, call)), False)
-            if case.effects:
+            if case.trial.effects:
                 yield Ranked(rank, Workload(case.before, (call,)), True)
             if case.changes_state:
                 yield Ranked(rank + 3, Workload(case.before, (call, call)), True)
@@ -147,12 +154,12 @@ class Workloads:
                     yield Ranked(rank + 4, workload, True)
 
     def _run(self, before: tuple[Call, ...], calls: Sequence[Call]) -> Trial:
-        return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True))
+        return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True, is_traced=True))
 
     def _idle_calls(self) -> list[Call]:
         """Return the generated calls of the functions that have not changed the state so far."""
-        active = {case.call.function for case in self.cases if case.changes_state} | self.tasks
-        return [call for function, call in self._generated.items() if function not in active]
+        active = {case.call.function for case in self.cases if case.changes_state} | self.callers.keys()
+        return [call for function, call in self.generated.items() if function not in active]
 
     def _probe_state(self, before: tuple[Call, ...], base: Trial, rows: list[Known]) -> list[Case]:
         returned: list[Known] = []
@@ -163,29 +170,35 @@ class Workloads:
         # A number that a call returned, such as a balance, is rarely an argument, unless it is an id.
         known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *rows]
         calls = list(self._examples)
-        for generated in self._generated.values():
-            call = arguments.bound(generated, known)
-            calls += [call, *arguments.variants(call, known)]
+        for generated in self.generated.values():
+            call = arguments.bound(generated, known, self._is_valid)
+            calls += [call, *arguments.variants(call, known, self._is_valid)]
             if generated in self._idle_calls():
                 calls += [generated, *arguments.with_any(call, [*returned, *passed, *rows])]
         found = len(self.cases)
         for call in dict.fromkeys(calls):
-            if call.function not in self.tasks:
+            if call.function not in self.callers and (call in self._examples or self._is_valid(call)):
                 self._probe_call(before, base, call, known)
         return self.cases[found:]
 
     def _probe_call(self, before: tuple[Call, ...], base: Trial, call: Call, known: list[Known]) -> None:
         trial = self._run(before, [call])
         if trial.problem or trial.run.error:
-            self.problems.setdefault(call.function, trial.problem or str(trial.run.error))
+            self._trials.evidence[call.function].gaps.append(trial.problem or str(trial.run.error))
             return
         [answer] = trial.answers
         if answer.error:
             self.problems.setdefault(call.function, f"every call raised, such as {answer.error}: {answer.value}")
-        enqueued = {one.function.partition(".")[2] for one in trial.executions if is_task(one)}
-        self.tasks |= (enqueued & self._generated.keys()) - {call.function}
+        for task in filter(is_task, trial.executions):
+            function = task.function.removeprefix(f"{self._trials.subject.name}.")
+            if task.outcome == "raised":
+                self.problems.setdefault(call.function, f"its task raised in every call, such as {task.result}")
+            if function in self.generated and function != call.function:
+                self.callers.setdefault(function, set()).add(call.function)
         old, new = Counter(base.state), Counter(trial.state)
-        changes = tuple(frozenset(fact.kind for fact in facts) for facts in (old - new, new - old))
+        counters = sources_in(trial.effects, ())  # raising a counter is no other path than creating it
+        replaced = [fact for fact in old - new if not any(counter.is_stored_as(fact) for counter in counters)]
+        changes = tuple(frozenset(fact.kind for fact in facts) for facts in (replaced, new - old))
         path = call.function, answer.error, changes, tuple(map(_path_of, trial.executions))
         if path not in self._paths or (call in self._examples and all(case.call != call for case in self.cases)):
             self._paths.add(path)
@@ -208,16 +221,18 @@ class Workloads:
 
     def _partners(self, case: Case) -> Iterator[Call]:
         """Yield the other calls that may conflict with a case's call."""
-        data = _data_of(case.effects)
-        functions = {other.call.function for other in self.cases if data & _data_of(other.effects)} - self.tasks
+        data = _data_of(case.trial.effects)
+        functions = {
+            other.call.function for other in self.cases if data & _data_of(other.trial.effects)
+        } - self.callers.keys()
         known = [*arguments.known_in(case.call.payload), *case.known]
         yield from (call for call in self._examples if call.function in functions and call != case.call)
-        yield from arguments.variants(case.call, case.known)
-        for function in sorted(functions & self._generated.keys() - {case.call.function}):
+        yield from arguments.variants(case.call, case.known, self._is_valid)
+        for function in sorted(functions & self.generated.keys() - {case.call.function}):
             probed = [
                 other.call for other in self.cases if (other.before, other.call.function) == (case.before, function)
             ]
-            yield from dict.fromkeys([arguments.bound(self._generated[function], known), *probed[-1:]])
+            yield from dict.fromkeys([arguments.bound(self.generated[function], known, self._is_valid), *probed[-1:]])
 
 
 def _sibling(call: Call) -> Call | None:
@@ -231,7 +246,12 @@ def _has_equal_arguments(call: Call) -> bool:
 
 
 def _path_of(execution: Execution) -> Hashable:
-    return frozenset(step.source for step in execution.effects)
+    return frozenset((step.source, *_own_lines(step)) for step in execution.effects)
+
+
+def _own_lines(step: Step) -> list[SourceLine]:
+    """Return the stack without the lines of drivers, which differ between a first request and later ones."""
+    return [line for line in step.stack if not is_framework(line.file)]
 
 
 def _data_of(effects: list[Step]) -> set[str]:

@@ -1,0 +1,184 @@
+"""Prepares a Django project for `palm check`: serves its tasks as functions, migrates once, and starts its workers.
+
+Django is optional and `palm.django` is a higher layer, so both are imported only when a project needs them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from importlib import import_module
+from types import ModuleType
+from typing import Any, get_type_hints
+
+import msgspec
+
+from palm.errors import BadRequest
+from palm.runtime.user_code.declarations.rpc import rpc
+from palm.sim.user_code.user_files import describe_error
+from palm.testing.checker.guard import Guard
+from palm.testing.checker.state import sqlite_files
+from palm.testing.checker.subject import Setup
+from palm.testing.simulate import Simulation
+
+SETTINGS = "DJANGO_SETTINGS_MODULE"
+
+_NEEDS_SETUP = ("AppRegistryNotReady", "ImproperlyConfigured")
+_RUN_OPTIONS = ("retries", "backoff", "max_backoff", "retry_on", "at_most_once")
+
+
+def importing_models(load: Callable[[], ModuleType]) -> ModuleType:
+    """Import a module. If that needs Django to be set up, do so and try again."""
+    try:
+        return load()
+    except Exception as error:  # re-raised, unless it is one of Django's
+        if type(error).__name__ not in _NEEDS_SETUP:
+            raise
+    import_module("django").setup()
+    return load()
+
+
+def has_tasks() -> bool:
+    """Whether Django has been set up with PALM's task backend."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    return registry is not None and registry.ready and registry.is_installed("palm.django")
+
+
+def close_connections() -> None:
+    """Close the connections of the set-up function, whose database each run replaces."""
+    with suppress(Exception):  # Django is not in use, or has no settings yet
+        sys.modules["django.db"].connections.close_all()
+
+
+def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
+    """Return a server with a function for each task of a module, its name and its functions.
+
+    Returns None if the module has a server of its own, or no tasks. Raises BadRequest if it does not load.
+    """
+    try:
+        import_module("django").setup()
+        module = import_module(name)
+    except Exception as error:  # whatever a user's file raises is shown as one error
+        raise BadRequest(f"module {name!r} does not import: {describe_error(error)}") from error
+    values = vars(module)
+    task_modules = ("django.tasks.base", "django_tasks.base")
+    task_types = tuple(sys.modules[base].Task for base in task_modules if base in sys.modules)
+    tasks = {key: value for key, value in values.items() if issubclass(type(value), task_types)}
+    classes = [value for value in values.values() if type(value) is type and value.__module__ == name]
+    if not tasks or any(base.__name__ == "RegisteredServer" for one in classes for base in one.__mro__):
+        return None
+    methods = {key: _as_method(task) for key, task in tasks.items()}
+    server = type("Tasks", (import_module("palm.django").Server,), {"__module__": name, **methods})
+    return server, name.removesuffix(".tasks").rpartition(".")[2], tuple(tasks)
+
+
+def _as_method(task: Any) -> Callable[..., Any]:
+    """Return an `rpc` method that runs a task with its own retries, as a worker does."""
+    parameters = list(inspect.signature(task.func).parameters.values())[bool(task.takes_context) :]
+    named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    api, results = import_module("palm.django.tasks_api"), import_module("palm.django.results")
+
+    def run(self: Any, /, **arguments: Any) -> Any:
+        arguments, context = msgspec.to_builtins(arguments), []
+        if task.takes_context:
+            result = results.new_result(self.message.id, results.Call(task, [], arguments), time.time())
+            results.update(result, worker_ids=["check"] * self.message.tries)
+            context.append(api.base.TaskContext(task_result=result))
+        return api.normalize_json(task.call(*context, **arguments))
+
+    hints = {}
+    with suppress(NameError):  # a hint that only type checkers can resolve
+        hints = get_type_hints(task.func, include_extras=True)
+    run.__name__ = task.func.__name__
+    run.__annotations__ = {one.name: hints.get(one.name, Any) for one in named}
+    this = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
+    vars(run)["__signature__"] = inspect.Signature([this, *(one.replace(kind=one.KEYWORD_ONLY) for one in named)])
+    as_seconds = import_module("palm.django.declarations").as_seconds
+    options = {name: as_seconds(getattr(task, name)) for name in _RUN_OPTIONS if hasattr(task, name)}
+    return rpc(**options)(run)
+
+
+def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: bool) -> Setup:
+    """Migrate the project's databases, and return a set-up function that adds them and the workers to the user's.
+
+    A set-up function that fails on a migrated database is taken to create the tables itself. Workers take most of a
+    run's CPU time, so with `is_lazy` they start at the first `enqueue`. That is too late for a server's own tasks.
+    """
+    connections = import_module("django.db").connections
+    settings = import_module("django.conf").settings
+    if settings.EMAIL_BACKEND.startswith("django.core.mail."):  # the others would hide the mail
+        settings.EMAIL_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
+    close_connections()
+    for connection in connections.all():
+        if connection.vendor == "sqlite":
+            name = f"{connection.alias}.sqlite3" if connection.is_in_memory_db() else connection.settings_dict["NAME"]
+            connection.settings_dict["NAME"] = str(guard.folder / guard.relocate(name, False))
+    signals = import_module("palm.django.tasks_api").signals
+
+    def prepare(sim: Simulation, *, migrates: bool) -> None:
+        sim.cluster.world.stacks.at_close(close_connections)
+        signals.task_enqueued.connect(receiver := partial(_on_enqueued, sim, guard))
+        sim.cluster.world.stacks.at_close(partial(signals.task_enqueued.disconnect, receiver))
+        if migrates and connections["default"].vendor == "postgresql":
+            sim.postgres(setup=_migrate_default)
+        if setup is not None and inspect.iscoroutine(pending := setup(sim)):
+            sim.complete(pending)
+        for database in sqlite_files(sim):  # the workers' journal uses connections that the sandbox has not opened
+            for suffix in ("", "-journal", "-wal", "-shm"):
+                sim.real_io.versions.ignore(f"{database}{suffix}")
+        close_connections()
+
+    migrates = True
+    try:
+        with Simulation() as sim, guard.serving(sim):
+            for connection in connections.all():
+                if connection.vendor == "sqlite":
+                    _migrate(connection.alias)
+            close_connections()
+            migrated = guard.save_files()
+            prepare(sim, migrates=True)
+            start_workers(sim)  # this changes some settings for good, which all runs must see
+        guard.keep_files(migrated)
+    except Exception as error:  # whatever a migration or the set-up function raises is shown as one error
+        if setup is None:
+            raise BadRequest(f"the project's migrations fail: {describe_error(error)}") from error
+        migrates = False
+
+    @wraps(setup or prepare)
+    def prepare_with_workers(sim: Simulation) -> None:
+        prepare(sim, migrates=migrates)
+        if not is_lazy or any(backend.journal_url for backend in _backends().values()):
+            start_workers(sim)
+
+    return prepare_with_workers
+
+
+def start_workers(sim: Simulation) -> None:
+    """Start two workers for each queue, unless the project has none or they are running already."""
+    if has_tasks() and not any(server.startswith("django") for server in sim.cluster.instances):
+        for alias in _backends():
+            import_module("palm.django.testing").start_workers(sim, backend=alias, instances=2)
+
+
+def _backends() -> dict[str, Any]:
+    return dict(import_module("palm.django.backend").palm_backends())
+
+
+def _migrate(alias: str) -> None:
+    import_module("django.core.management").call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+
+
+def _migrate_default(url: str) -> None:
+    _migrate("default")
+
+
+def _on_enqueued(sim: Simulation, guard: Guard, sender: type, task_result: Any, **others: object) -> None:
+    if issubclass(sender, import_module("palm.django").Backend):
+        sim.at(sim.now, partial(start_workers, sim))
+    elif sender.__name__ != "ImmediateBackend":
+        path = task_result.task.module_path
+        guard.refusals.append(f"its task {path} did not run: only the workers of palm.django.Backend are simulated")

@@ -1,0 +1,102 @@
+"""A Django project's tasks are checked with no set-up code but seed rows."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.tools import require
+
+SEED = """
+from shop.models import Order
+
+def rows(sim):
+    Order.objects.create(address="ann@example.com", item="rope")
+"""
+TASKS = """
+import palm.django
+from palm.django import task
+from shop.models import Order
+
+@task
+def extend(order_id):
+    order = Order.objects.get(id=order_id)
+    order.item += "!"
+    order.save()
+
+@task(takes_context=True)
+def delegate(context, order_id: int):
+    extend.enqueue(order_id)
+
+@task
+def rename(name: str):
+    Order.objects.update(item=name)
+"""
+SERVER = """
+import django
+django.setup()
+import palm.django
+from shop.racy import extend
+
+class Front(palm.django.Server):
+    @palm.rpc
+    def delegate(self, order_id: int) -> None:
+        extend.enqueue(order_id)
+"""
+POSTGRES = """
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "HOST": "127.0.0.1", "PORT": %s}}
+"""
+DUMMY = """
+PACKAGE = "django_tasks" if django.VERSION < (6,) else "django.tasks"
+TASKS = {"default": {"BACKEND": f"{PACKAGE}.backends.dummy.DummyBackend"}}
+"""
+
+
+@pytest.fixture
+def check_shop(check, tmp_path):
+    shutil.copytree(Path(__file__).parents[2] / "examples/django_shop/shop", tmp_path / "shop")
+    for name, code in (("seed.py", SEED), ("shop/racy.py", TASKS), ("server.py", SERVER)):
+        (tmp_path / name).write_text(code)
+    yield lambda *arguments: check(*arguments, "--settings", "shop.settings", "--setup", "seed:rows", "--json")
+    assert not (tmp_path / "shop.sqlite3").exists()
+
+
+def racing(function):
+    return ["--call", function, '{"order_id": 1}'] * 2 + ["--replay", "0"]
+
+
+@pytest.mark.parametrize(
+    ("target", "function"),
+    [
+        ("shop.racy", "extend"),
+        pytest.param("shop/racy.py", "delegate", marks=pytest.mark.long),
+        pytest.param("server.py", "delegate", marks=pytest.mark.long),
+    ],
+)
+def test_race_in_a_task_is_found(check_shop, target, function):
+    done = check_shop(target, *racing(function))
+    assert done.report and [error["kind"] for error in done.report["errors"]] == ["race"], done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_race_in_a_task_is_found_on_postgres(check_shop, tmp_path, service_port):
+    require("postgres")
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write(POSTGRES % service_port)
+    done = check_shop("shop.racy", *racing("delegate"))
+    assert done.report and [error["kind"] for error in done.report["errors"]] == ["race"], done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_task_of_another_backend_is_not_checked(check_shop, tmp_path):
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write(DUMMY)
+    done = check_shop("shop.racy", "--max-runs=8")
+    assert "shop.racy.extend did not run" in done.report["not_checked"]["delegate"], done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_tasks_of_the_example_are_checked(check_shop):
+    done = check_shop("shop.tasks", "--require-all", "--max-runs=180")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [question["id"] for question in done.report["questions"]] == ["shop.send_receipt:mail"]
