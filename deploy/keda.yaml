@@ -16,17 +16,15 @@ spec:
       metadata:
         serverAddress: http://prometheus:9090
         # The number of messages that are waiting or running. The second line keeps one pod alive for short calls that
-        # start and finish between scrapes, and the next two start one for calls that gave up before a scrape. If the gateway
-        # has a journal, the fifth adds the tasks that could start, and the next two those that were running when the last
-        # pod died. If the gateway is down, the last line leaves the query without a value.
+        # start and finish between scrapes, and the next two start one for calls that gave up before a scrape. The fifth
+        # adds the tasks that could start, if the gateway has a journal. If the gateway is down, the last line
+        # leaves the query without a value.
         query: |
           (max(palm_backlog_messages{server="shout"}) or vector(0)) + (sum(max by (function) (palm_messages_in_flight{server="shout"})) or vector(0))
           + (max(rate(palm_messages_total{server="shout"}[1m]) > bool 0) or vector(0))
           + (max(palm_messages_expired_total{server="shout"}
               > bool (palm_messages_expired_total{server="shout"} offset 2m or 0 * palm_messages_expired_total{server="shout"})) or vector(0))
           + (max(palm_tasks{server="shout", state="waiting"}) or vector(0))
-          + (max(palm_tasks{server="shout", state="running"}
-              unless on (server) palm_task_dispatchers > 0) or vector(0))
           + 0 * max(palm_registry_up)
         threshold: "100" # messages per pod: about as many as one pod handles in the time that you are willing to wait
         ignoreNullValues: "false" # keep the current number of pods if there is no value

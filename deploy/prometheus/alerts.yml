@@ -121,7 +121,7 @@ groups:
           description: Tasks and named jobs cannot continue until its database is back.
 
       - alert: PalmTasksHaveNoDispatcher
-        expr: max by (server) (palm_tasks{state=~"waiting|running"}) > 0 and max by (server) (palm_task_dispatchers) == 0
+        expr: max by (server) (palm_tasks{state="waiting"}) > 0 and max by (server) (palm_task_dispatchers) == 0
         for: 2m
         labels: { severity: critical }
         annotations:

@@ -213,15 +213,13 @@ tests:
         exp_samples:
           - { labels: '{alertname="PalmJournalDown"}', value: 1 }
 
-  - name: workers cannot claim tasks for changing causes, and later the last one dies with a running task
+  - name: workers cannot claim tasks for changing causes
     interval: 1m
     input_series:
       - *registry_up
       - { series: 'palm_task_workers_failing{server="s",cause=""}', values: 0x60 }
       - { series: 'palm_task_workers_failing{server="s",cause="locked"}', values: _x10 1 1 stale }
       - { series: 'palm_task_workers_failing{server="s",cause="full"}', values: _x12 1x8 stale }
-      - { series: 'palm_tasks{server="s",state="running"}', values: 1x60 }
-      - { series: 'palm_task_dispatchers{server="s"}', values: 1x29 0x30 }
     promql_expr_test:
       - expr: *firing
         eval_time: 13m
@@ -230,7 +228,3 @@ tests:
       - expr: *firing
         eval_time: 25m
         exp_samples: []
-      - expr: *firing
-        eval_time: 35m
-        exp_samples:
-          - { labels: '{alertname="PalmTasksHaveNoDispatcher"}', value: 1 }

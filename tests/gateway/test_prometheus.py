@@ -104,13 +104,6 @@ def test_enqueued_task_wakes_a_server_without_pods(options: str, tmp_path: Path)
     assert_on_scrapes(tmp_path, before, after, query, {"29m": 0, "31m": 1})
 
 
-def test_task_that_was_running_when_the_last_pod_died_wakes_the_server(tmp_path: Path) -> None:
-    query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
-    running = {"palm_registry_up": "1", 'palm_tasks{server="shout",state="running"}': "3"}
-    before, after = (running | {'palm_task_dispatchers{server="shout"}': count} for count in "10")
-    assert_on_scrapes(tmp_path, before, after, query, {"29m": 0, "31m": 3})
-
-
 @contextmanager
 def prometheus(folder: Path, target: str) -> Iterator[str]:
     """Run Prometheus with the shipped configuration, changed only in its target and intervals. Yields its URL."""

@@ -28,7 +28,14 @@ TASKS = st.tuples(
 """A task's route, key, delay and parents, and whether it is done."""
 
 
+@pytest.fixture
+def without_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Count as a gateway does that may not write, and so cannot unblock the tasks first."""
+    monkeypatch.setattr("palm.tasks.table.CATCH_UP_TIMEOUT_S", 0)
+
+
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+@pytest.mark.usefixtures("without_catching_up")
 def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = f"{tmp_path}/journal.db" if dialect == "sqlite" else request.getfixturevalue("postgres_url")
     names = count()
@@ -67,6 +74,7 @@ def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request
 
 
 @pytest.mark.parametrize(("limit", "waiting"), [(1, 0), (2, 1)])
+@pytest.mark.usefixtures("without_catching_up")
 def test_task_counts_if_its_key_has_a_spare_slot(limit: int, waiting: int, postgres_url: str) -> None:
     with closing(Client(journal=postgres_url)) as client, closing(open_journal(postgres_url)) as journal:
         for route in "a.run", "b.run":
@@ -77,6 +85,7 @@ def test_task_counts_if_its_key_has_a_spare_slot(limit: int, waiting: int, postg
         assert [one.waiting for one in TaskTable(journal, "palm").backlogs()] == [0, waiting]
 
 
+@pytest.mark.usefixtures("without_catching_up")
 def test_django_task_counts_under_its_name(tmp_path: Path) -> None:
     with closing(Client(journal=f"{tmp_path}/j.db")) as client, closing(open_journal(f"{tmp_path}/j.db")) as journal:
         client.enqueue_many("django.run", [1, 2], key="k")
