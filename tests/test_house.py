@@ -33,7 +33,7 @@ CODE = re.compile(r"`((?:palm|tests|tools|bench)/[\w./-]+)`")
 NAMES_AFTER_FILE = re.compile(r"`([\w/]+\.py)` (`[\w.]+`(?:, `[\w.]+`)*)")
 NAME_BEFORE_FILE = re.compile(r"(`[\w.]+`) in `([\w/]+\.py)`")
 INSTALL_BY_NAME = re.compile(
-    r"(?:pip3?|pipx|uv|poetry|npm) (?:install|add)\b[^`\n]*?[ '\"]palm(?:[-_]cluster|-client)?(?![\w./-])"
+    r"(?:pip3?|pipx|uv|poetry|npm) (?:install|add)\b[^`\n]*?[ '\"]palm(?:[-_]cluster|-client)?(?![\w./-]|\S* @ )"
 )
 BROAD_EXCEPT = re.compile(r"except(?:\s+\(?(?:.*\W)?(?:Base)?Exception\b[^#]*)?:\s*$")
 SUPPRESSION_WITHOUT_REASON = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z0-9, ]+)?)\s*$")
