@@ -5,6 +5,9 @@
 
 from __future__ import annotations
 
+import os
+import re
+import secrets
 import tomllib
 from pathlib import Path
 
@@ -15,8 +18,22 @@ nox.options.reuse_existing_virtualenvs = True
 nox.options.default_venv_backend = "uv|virtualenv"
 
 SYSTEM_CASES = "5000"
-SWEEP_SEEDS = "0..199"
-INVARIANT_SEEDS = "300"
+SWEEP_SEEDS = 200
+INVARIANT_SEEDS = 300
+GENERATES_EXAMPLES = re.compile(r"PALM_ALL_EXAMPLES|support\.examples|^from hypothesis", re.MULTILINE)
+"""Matches the test files that `whole` runs with more examples."""
+
+MUTATED = {
+    "protocol": (
+        "palm/core,palm/runtime",
+        "tests/core tests/runtime tests/wire tests/payloads tests/sim tests/*/test_sweep.py tests/*/test_*_sim.py",
+    ),
+    "tasks": ("palm/tasks", "tests/tasks"),
+    "journal": ("palm/journal", "tests/conformance/test_journal*.py tests/tasks"),
+    "named_jobs": ("palm/named_jobs", "tests/named_jobs"),
+    "connectors": ("palm/connectors", "tests/connectors"),
+}
+"""The packages that `mutants` changes in each area, and the patterns of the tests that should notice."""
 
 LOWEST_TESTS = (
     "tests/conformance/test_journal.py",
@@ -49,6 +66,13 @@ IN_HINTS = ("numpy", "pandas", "pydantic")
 def prepare(session: nox.Session) -> None:
     if session.venv_backend != "none":
         session.install("--requirement", "requirements.lock", "--editable", ".[dev]")
+
+
+def new_seed(session: nox.Session) -> int:
+    """Return a seed that no earlier night has used, or the one in `PALM_NIGHTLY_SEED`."""
+    seed = int(os.environ.get("PALM_NIGHTLY_SEED") or secrets.randbelow(1 << 30))
+    session.log(f"to repeat this session: PALM_NIGHTLY_SEED={seed} nox -s '{session.name}'")
+    return seed
 
 
 @nox.session
@@ -154,35 +178,31 @@ def sweep(session: nox.Session) -> None:
     """Nightly: run every scenario with many seeds and the determinism guard, all planted bugs and the invariants."""
     prepare(session)
     files = [str(path) for path in sorted(Path("scenarios").rglob("*.yaml"))]
-    session.run("palm", "simulate", *files, "--seeds", SWEEP_SEEDS, "--keep-going", *session.posargs)
+    first = new_seed(session)
+    session.run(
+        "palm", "simulate", *files, "--seeds", f"{first}..{first + SWEEP_SEEDS - 1}", "--keep-going", *session.posargs
+    )
     for file in files:
         session.run("palm", "simulate", file, "--guard", silent=True)
     session.run("palm", "simulate", "--score", "scenarios")
     session.run("pytest", "tests/scenarios/test_planted.py", env={"PALM_ALL_EXAMPLES": "yes"})
-    session.run("pytest", "tests/system/test_invariants.py", env={"PALM_INVARIANT_SEEDS": INVARIANT_SEEDS})
+    session.run(
+        "pytest",
+        "tests/system/test_invariants.py",
+        env={"PALM_INVARIANT_SEEDS": f"{first}..{first + INVARIANT_SEEDS - 1}"},
+    )
 
 
 @nox.session
 def whole(session: nox.Session) -> None:
-    """Run the long tests, generated clusters with faults (`-- N` cases), malformed input and 90 s of etcd chaos."""
+    """Nightly: run the long tests, every model with many new examples (`-- N` generated clusters), and etcd chaos."""
     prepare(session)
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
-    session.run("pytest", "-m", "long")
-    session.run("pytest", "tests/system/test_generated_clusters.py", env={"PALM_SYSTEM_CASES": cases})
-    drawn = ("tests/core", "tests/wire", "tests/payloads", "tests/net", "tests/lab", "tests/scenario")
-    simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py", "tests/sim/test_routes_of_options.py")
-    session.run(
-        "pytest", *drawn, *simulated, "tests/named_jobs/streams/test_watermarks.py", env={"PALM_ALL_EXAMPLES": "yes"}
-    )
-    generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
-    session.run("pytest", *generated, "tests/cli/test_scenario.py", env={"PALM_ALL_EXAMPLES": "yes"})
-    compared = [*map(str, sorted(Path("tests").rglob("test_*_against_*.py"))), "tests/connectors/test_kafka.py"]
-    session.run("pytest", *compared, "tests/connectors/test_failing_requests.py", env={"PALM_ALL_EXAMPLES": "yes"})
-    real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
-    session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
-    tasks = ("tests/tasks/test_model.py", "tests/tasks/test_real_claims.py::test_soak")
-    tasks += ("tests/tasks/test_model_of_crashes.py", "tests/django/test_django.py::test_model")
-    session.run("pytest", *tasks, "--timeout=0", env={"PALM_ALL_EXAMPLES": "yes"})
+    options = (f"--hypothesis-seed={new_seed(session)}", "--timeout=0")
+    tests = map(Path.as_posix, sorted(Path("tests").rglob("test_*.py")))
+    generated = [file for file in tests if GENERATES_EXAMPLES.search(Path(file).read_text())]
+    session.run("pytest", *options, "-m", "long", *(f"--ignore={file}" for file in generated))
+    session.run("pytest", *options, *generated, env={"PALM_ALL_EXAMPLES": "yes", "PALM_SYSTEM_CASES": cases})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 
 
@@ -200,24 +220,26 @@ def fuzz(session: nox.Session) -> None:
 
 
 @nox.session
-def mutants(session: nox.Session) -> None:
-    """Run mutation testing on `core` and `runtime`, using the in-process tests.
+def releases(session: nox.Session) -> None:
+    """Nightly: run each release's own tests of public behaviour against the working tree (`-- COMMIT`: only one's)."""
+    prepare(session)
+    session.run("python", "-m", "tests.released.own_tests", *session.posargs)
+
+
+@nox.session
+@nox.parametrize("area", list(MUTATED), ids=list(MUTATED))
+def mutants(session: nox.Session, area: str) -> None:
+    """Run mutation testing with the in-process tests. `nox -s 'mutants(tasks)'` runs one area.
 
     `--mutants 5` makes five mutants per file, `--mutate palm/core/peers/links.py` selects one file, and `--mutant-seed
     7` picks other mutants.
     """
     prepare(session)
-    quick = (
-        "tests/core",
-        "tests/runtime",
-        "tests/wire",
-        "tests/payloads",
-        "tests/sim",
-        "tests/scenarios/test_sweep.py",
-    )
-    in_the_simulator = map(str, Path("tests/conformance").glob("test_*_sim.py"))
-    options = ("-p", "tests.mutants", "--hypothesis-profile", "first")
-    session.run("pytest", *options, *quick, *in_the_simulator, *session.posargs)
+    packages, patterns = MUTATED[area]
+    tests = [str(path) for pattern in patterns.split() for path in sorted(Path().glob(pattern))]
+    options = ("-p", "tests.mutants", f"--mutate={packages}", "--hypothesis-profile=first")
+    # A mutant exists only in the test's own process, so tests of real processes cannot notice it.
+    session.run("pytest", *options, "-m", "not long", "--ignore-glob=*/test_real*", *tests, *session.posargs)
 
 
 @nox.session

@@ -2,8 +2,7 @@
 
 Dead letters and the default journal go to temporary folders instead of the user's state directory. Hypothesis has no
 deadline, because the machine may be busy, and generates the same examples every time, so that a failure points to the
-change under test.
-`--hypothesis-profile default` generates new examples, and `nox -s whole` generates thousands of clusters.
+change under test. `--hypothesis-seed N` generates other examples, and the nightly nox sessions pass a new seed.
 `--hypothesis-profile first` stops at the first failing example without shrinking it.
 """
 
@@ -14,6 +13,7 @@ import gc
 import inspect
 import os
 import re
+import shlex
 import signal
 import sys
 import threading
@@ -47,6 +47,9 @@ settings.load_profile("palm")
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("hypothesis_seed") is not None:  # `derandomize` would make Hypothesis ignore the seed
+        settings.register_profile("seeded", settings.default, derandomize=False, database=None)
+        settings.load_profile("seeded")
     config.pluginmanager.register(tools)
     config.pluginmanager.register(rare_states)
 
@@ -61,7 +64,7 @@ def pytest_sessionstart() -> None:
     # Hypothesis draws some values from the constants of the project's imported modules, and has no setting for that.
     # The examples would depend on which tests a worker has run before.
     providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # the oldest supported version has none
-    if providers and settings.default.derandomize:
+    if providers:
         providers.is_local_module_file = lambda path: False
 
 
@@ -214,6 +217,20 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    report_cpu_time(terminalreporter)
+    report_how_to_repeat(terminalreporter)
+
+
+def report_how_to_repeat(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print a command for each test that failed with a seed other than CI's."""
+    seed = terminalreporter.config.getoption("hypothesis_seed")
+    sizes = [f"{name}={os.environ[name]}" for name in ("PALM_ALL_EXAMPLES", "PALM_SYSTEM_CASES") if name in os.environ]
+    for report in terminalreporter.getreports("failed") if seed is not None else ():
+        command = shlex.join([*sizes, "pytest", f"--hypothesis-seed={seed}", "--timeout=0", report.nodeid])
+        terminalreporter.write_line(f"to repeat: {command}")
+
+
+def report_cpu_time(terminalreporter: pytest.TerminalReporter) -> None:
     """List the files and tests with the most CPU time, which limits a run on two cores more than waiting does."""
     tests, files = Counter[str](), Counter[str]()
     for report in (report for reports in terminalreporter.stats.values() for report in reports):

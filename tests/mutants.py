@@ -1,4 +1,4 @@
-"""A pytest plugin that finds mutations of `core` and `runtime` that no test detects. Run it with `nox -s mutants`.
+"""A pytest plugin that finds mutations of PALM that no test detects. Run it with `nox -s mutants`.
 
 It first runs all tests to see which functions each one calls. It then forks a process per mutant, which runs the tests
 that call the mutated function until one fails. Tests that killed the most mutants in the same file go first, and then
@@ -12,6 +12,7 @@ import os
 import pickle
 import resource
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -87,10 +88,12 @@ def _profiled(item: pytest.Item) -> tuple[float, set[tuple[str, int]]]:
     """Return the test's CPU time, and the functions that it calls by file and first line (none if it fails)."""
     called: set[CodeType] = set()
     begin = time.process_time()
-    sys.setprofile(lambda frame, event, _: called.add(frame.f_code))
+    for module in (sys, threading):  # named jobs and connectors work on threads of their own
+        module.setprofile(lambda frame, event, _: called.add(frame.f_code))
     passes = _passes(item)
-    sys.setprofile(None)
-    return time.process_time() - begin, {(one.co_filename, one.co_firstlineno) for one in called if passes}
+    for module in (sys, threading):
+        module.setprofile(None)
+    return time.process_time() - begin, {(one.co_filename, one.co_firstlineno) for one in [*called] if passes}
 
 
 def _first_to_fail(function: FunctionType, code: CodeType, tests: dict[int, pytest.Item]) -> int:

@@ -36,7 +36,8 @@ jobs:
         # An empty command runs the tests. The long runs are nightly, or started by hand.
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '[
-            "nox -s sweep", "nox -s whole", "nox -s newest", "nox -s lowest", "bash tools/build_packages.sh"
+            "nox -s sweep", "nox -s whole", "nox -s releases", "nox -s newest", "nox -s lowest",
+            "bash tools/build_packages.sh"
           ]') }}
     runs-on: ubuntu-24.04
     container:

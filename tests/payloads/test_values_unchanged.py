@@ -103,7 +103,7 @@ def is_unrepresentable(cell, records):
     return isinstance(cell, float) and cell - cell != 0
 
 
-@settings(max_examples=scaled(160), deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=scaled(160), deadline=None, phases=[Phase.explicit, Phase.generate])
 @given(
     CELLS,
     st.sampled_from(["call", "map", "task", "remote"]),

@@ -1,6 +1,6 @@
 """Generated clusters of all server kinds, under generated faults, give the same results as plain Python.
 
-`PALM_SYSTEM_CASES=5000 pytest tests/system` runs that many new cases instead of the few pinned ones. To replay a failed
+`PALM_SYSTEM_CASES=5000 pytest tests/system` runs that many cases instead of the first few. To replay a failed
 case and print its history, run `python -m tests.system "Case(...)"`.
 """
 
@@ -66,7 +66,6 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
 
     @settings(
         max_examples=EXTRA_CASES or PINNED,
-        derandomize=not EXTRA_CASES,
         database=None,
         deadline=None,
         suppress_health_check=list(HealthCheck),

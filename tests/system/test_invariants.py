@@ -1,6 +1,6 @@
 """The promises of the manual hold in generated clusters that mix deadlines, rates, overload, faults and clients.
 
-`PALM_INVARIANT_SEEDS=500 pytest tests/system/test_invariants.py` checks that many seeds instead of the pinned ones.
+`PALM_INVARIANT_SEEDS=0..499 pytest tests/system/test_invariants.py` checks those seeds instead of the pinned ones.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from palm.lab.planted import Planted
 from tests.system.workload import LONG_S, Record, generate, run
 
 PINNED = (0, 1, 13, 104)
-SEEDS = range(int(os.environ["PALM_INVARIANT_SEEDS"])) if "PALM_INVARIANT_SEEDS" in os.environ else PINNED
+FIRST, _, LAST = os.environ.get("PALM_INVARIANT_SEEDS", "").partition("..")
+SEEDS = range(int(FIRST), int(LAST or FIRST) + 1) if FIRST else PINNED
 
 
 def errors_tell_the_truth(record: Record) -> None:
