@@ -27,6 +27,8 @@ class Origin(Struct, eq=False):
     """How long the function's own caller will still wait, if that limit is a timeout rather than a deadline."""
     watch: Callable[[], Stop | None] | None = None
     """For a blocking call, returns what the cancellation of the function's message means for the call."""
+    must_finish: Callable[[], bool] | None = None
+    """Returns whether the call continues although its wait has been cancelled."""
     wake: Callable[[], None] | None = None
     """Wakes the code that waits for the call."""
     is_requested: bool = False

@@ -16,6 +16,7 @@ from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, Stage, parse_route
 from palm.errors import BadRequest, DeadlineExpired, JobCancelled, with_definite
+from palm.messaging.calls.caller import CALL_TIMEOUT_S
 from palm.messaging.core import ClientCore
 from palm.messaging.middleware import Headers
 from palm.messaging.origin import Origin
@@ -177,6 +178,8 @@ def _prepare_call(
     ORIGIN.set(
         origin := Origin(batch.header.target.function, patience_s if deadline_s is None and patience_s else None)
     )
+    if work.is_generating or work.idle_timer is not None:
+        origin.must_finish = work.has_idled_out
     if invocation is None or invocation.is_cancelled(work.index) or invocation.is_requested(work.index):
         return None
     if work.awaits and asyncio._get_running_loop() is not None:
@@ -220,13 +223,18 @@ def astore(server: object) -> AsyncStore:
 def _store_operations(server: object) -> StoreOperations:
     clients = nested(server)
     attach = partial(clients.origins.attach, server)
-    return StoreOperations(clients.core, context_of(server).server, "", _time_left(), attach)
+    return StoreOperations(clients.core, context_of(server).server, "", _store_timeout(), attach)
 
 
-def _time_left() -> float | None:
-    """Return the seconds left until the current message's deadline (at least 1 ms), if the user has set one."""
-    deadline_s = None if (work := CURRENT.get()) is None else work.time_left()[0]
-    return None if deadline_s is None else max(0.001, deadline_s)
+def _store_timeout() -> float | None:
+    """Return the seconds that a store operation may take: until the current message's deadline, but at least 1 ms.
+
+    A caller's timeout can only extend the default, because it must not stop a function between two writes.
+    """
+    deadline_s, patience_s = (None, None) if (work := CURRENT.get()) is None else work.time_left()
+    if deadline_s is not None:
+        return max(0.001, deadline_s)
+    return None if patience_s is None else max(patience_s, CALL_TIMEOUT_S)
 
 
 def task_options(options: TaskOptions) -> TaskOptions:

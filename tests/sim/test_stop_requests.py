@@ -52,6 +52,9 @@ class Back(palm.RegisteredServer):
     def protects(self, seconds: float) -> str:
         return self.call("leaf.polls", seconds, returns=str)
 
+    def notes(self, event: str) -> None:
+        EVENTS.append(event)
+
     def time_left(self, seconds: float) -> float:
         return self.message.deadline_s
 
@@ -104,6 +107,18 @@ class Front(palm.RegisteredServer):
         await asyncio.sleep(seconds)
         EVENTS.append("whole")
         yield "item"
+
+    async def idles_in(self, how: str) -> AsyncIterator[str]:
+        try:
+            if how == "task":
+                await asyncio.create_task(self._note(self.acall("back.sleeps", 7, returns=str)))
+            else:
+                self.kept = asyncio.create_task(self.acall("back.sleeps", 7))
+                await asyncio.sleep(0.1)
+                await self.acall("back.notes", "whole")
+            yield "item"
+        finally:
+            EVENTS.append("closed")
 
     @palm.function(process=True)
     def child(self, seconds: float) -> None:
@@ -180,6 +195,11 @@ def test_nested_function_knows_how_long_the_first_caller_waits() -> None:
 @pytest.mark.parametrize(("seconds", "events"), [(5.5, ["whole"]), (6.5, [])])
 def test_async_generator_has_five_seconds_for_its_next_item(seconds: float, events: list[str]) -> None:
     assert leave("idles", seconds) == events
+
+
+@pytest.mark.parametrize("how", ["task", "queued call"])
+def test_cancelling_an_idle_generator_spares_what_it_awaits(how: str) -> None:
+    assert leave("idles_in", how) == ["closed", "whole"]
 
 
 @pytest.mark.parametrize(("seconds", "events"), [(4, ["whole", "clean-up whole"]), (30, ["clean-up whole"])])

@@ -177,10 +177,11 @@ class Call:
             b"" if spec.headers is None and not spec.trace else encode_call_metadata(spec.headers, spec.trace)
         )
         origin = self._origin = spec.origin
-        if origin is None and spec.timeout is None and spec.deadline is None:
+        patience_s = None if origin is None else origin.patience_s
+        if patience_s is None and spec.timeout is None and spec.deadline is None:
             self.limits = caller.default_limits
         else:
-            self.limits = caller.limits_for(spec.timeout, spec.deadline, None if origin is None else origin.patience_s)
+            self.limits = caller.limits_for(spec.timeout, spec.deadline, patience_s)
             self.metadata += self.limits.metadata
         self.first_wait_s = self.limits.first_wait_s
         if origin is not None and origin.watch is not None:
@@ -238,6 +239,8 @@ class Call:
             if self._job is not None and not self._leave_start_queue(self._job):
                 self._job.forget(self)
 
+        if self._origin is not None and self._origin.must_finish and self._origin.must_finish():
+            return
         if not self.is_answered:
             self.is_answered = True  # stops `_start_traced`
             try:

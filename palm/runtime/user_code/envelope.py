@@ -84,6 +84,7 @@ class Work(Struct):
     """Whether the function is an asynchronous generator that may yield more, and is not yet due to be cancelled."""
     idle_timer: Any = None
     """The asyncio timer that cancels such a generator."""
+    is_idle_cancelled: bool = False
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
     progress: dict[int, bytes] | None = None
@@ -151,8 +152,28 @@ class Work(Struct):
         for wait in waits if cancellable is None else ():
             wait.on_request(task)
         if is_idle_generator:
-            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, lambda: task.cancelling() or task.cancel())
+            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, self._cancel_idle, task)
         return False
+
+    def has_idled_out(self) -> bool:
+        return self.is_idle_cancelled
+
+    def _cancel_idle(self, task: Any) -> None:
+        """Cancel a generator that is still waiting for its next item, but not a task or call that it is awaiting."""
+        if task.cancelling():
+            return
+        self.is_idle_cancelled = True
+        awaited = task._fut_waiter
+        if not isinstance(awaited, type(task)):
+            task.cancel()
+            return
+        # `cancel` would pass on to that task, which other messages may share. Wake this one from a stand-in instead.
+        stand_in = task.get_loop().create_future()
+        stand_in.cancel()
+        for wake, context in list(awaited._callbacks or ()):
+            if getattr(wake, "__self__", None) is task:
+                awaited.remove_done_callback(wake)
+                stand_in.add_done_callback(wake, context=context)
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,
