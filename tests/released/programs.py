@@ -286,6 +286,11 @@ def run_calls(program):
         return {"effects": sorted(EFFECTS), "outcomes": outcomes}
 
 
+class Splitter(palm.RegisteredServer):
+    def split(self, payload):
+        yield from (b"10", payload)
+
+
 def run_job(program):
     """Run a job with messages that cannot be decoded, that raise, or that kill their process."""
 
@@ -340,11 +345,15 @@ def run_job(program):
                     sim.restart(instance)
             sim.at(sim.now + 1, supervise)
 
+        route = ["front.work"]
+        if program["is_split"]:
+            sim.serve(Splitter, name="splitter")
+            route.insert(0, "splitter.split")
         client = sim.client(timeout=200)
         sim.let_servers_start()
         supervise()
         payloads = [payload.encode() for payload in program["payloads"]]
-        job = client.job(payloads, "front.work", errors="yield", at_most_once=program["at_most_once"])
+        job = client.job(payloads, route, errors="yield", at_most_once=program["at_most_once"])
         results = sorted(map(describe, client.submit(job)))
         letters = sorted(letter.payload.decode() for letter in job.dead_letters)
         return {"results": results, "dead letters": letters, "ledger": list(job.ledger)}

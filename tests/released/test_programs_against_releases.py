@@ -66,7 +66,7 @@ RARE_CALLS = [
     TRANSFER | {"form": "async generator", "request": "stream", "body": [["idle", ""]]},
     TRANSFER | {"form": "child", "finally": [["write", ""]]},
 ]
-REDUCTION = {"kind": "ReduceServer", "form": "child", "checked_in": "work", "at_most_once": False}
+REDUCTION = {"kind": "ReduceServer", "form": "child", "checked_in": "work", "is_split": False, "at_most_once": False}
 RARE_JOBS = [REDUCTION | {"payloads": ["1", "2", "3", "4", "5", bad]} for bad in ("-2", "-1")]
 """These programs and `RARE_CALLS` show each accepted difference, so that even a short run reaches all of them."""
 
@@ -114,7 +114,8 @@ def generate_job(rng: random.Random) -> dict:
         "kind": kind,
         "form": rng.choice(forms[:2] if kind == "ReduceServer" else forms),
         "payloads": payloads,
-        "checked_in": rng.choice(["key", "work"]),
+        "checked_in": rng.choice(["key", "work", "work"]),
+        "is_split": rng.random() < 0.3,
         "at_most_once": rng.random() < 0.25 and kind != "ReduceServer",
     }
 
@@ -141,10 +142,10 @@ def compare(programs: list[dict], run_folder: Path, judge) -> None:
     failures = []
     for program, old, new, now in zip(programs, older, newer, run(ROOT, programs), strict=False):
         if program.get("leaving") == "timeout":
-            old_effects, new_effects = (reference["effects"] for reference in next(cancelled))
-            if old["effects"] != old_effects:
+            timed_out, (old, new) = old, next(cancelled)
+            old["outcomes"]["first"] = new["outcomes"]["first"] = timed_out["outcomes"]["first"]
+            if timed_out != old:
                 reach(accepted.TIMEOUT_IS_NO_DEADLINE.name)
-            old, new = old | {"effects": old_effects}, new | {"effects": new_effects}
         if old == new == now:
             continue
         if program.get("cancellable") and now == new:
@@ -178,11 +179,13 @@ def judge_calls(program: dict, old: dict, new: dict, now: dict) -> Difference | 
             return None
     if effects == before:
         return accepted.FINISHES_WORK
-    if "child" in program["form"]:
-        return accepted.CHILD_CLEANS_UP if finished(before) <= finished(effects) else None
-    if stopped and program["cancellable"] is None:
+    if stopped:
         is_awaited = set(steps_with(stopped, "stopped", program)) <= set(AWAITED_STEPS)
-        return accepted.POLLING_STOPS if is_awaited and finished(since) <= effects else None
+        if program["cancellable"] is False or not is_awaited:
+            return None
+        return accepted.POLLING_STOPS if finished(since) <= effects else None
+    if "child" in program["form"]:
+        return accepted.CHILD_CLEANS_UP if finished(before) <= effects else None
     if program["form"] == "async generator" and finished(since) <= effects:
         return accepted.IDLE_GENERATOR_ENDS
     return None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from pathlib import Path
 
 import psutil
@@ -14,8 +13,8 @@ from filelock import FileLock
 from palm import Client, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
 from tests.released import keyed
+from tests.released.trees import tree_of
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
-from tests.support.tools import require
 
 RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0"]
 """The commits of all releases, from 0.1.0 to 0.5.0."""
@@ -37,15 +36,9 @@ def releases_from(first: int) -> list[object]:
 @pytest.fixture
 def released(release: str, run_folder: Path) -> str:
     """A script that runs that release's `palm` command. All tests share its folder, and so its bytecode."""
-    git, script = require("git"), run_folder / release / "released.py"
+    script = tree_of(release, run_folder) / "released.py"
     with FileLock(run_folder / f"{release}.lock"):
         if not script.exists():
-            archive = subprocess.run(
-                [git, "-C", ROOT, "archive", f"--prefix={release}/", release, "palm"], capture_output=True
-            )
-            if archive.returncode:
-                pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
-            subprocess.run(["tar", "-x", "-C", run_folder], input=archive.stdout, check=True)
             script.write_text(SCRIPT)
     return str(script)
 
