@@ -6,7 +6,7 @@ import json
 import logging
 from typing import Callable
 
-from django.db import connections
+from django.db import close_old_connections, connections
 
 from palm.django.backend import FUNCTION, SERVER, Backend, schedule_of
 from palm.django.declarations import run_options
@@ -35,17 +35,18 @@ class TaskCatalog:
     def start_in_process(self) -> None:
         self._check()
 
-    def load(self, name: str) -> tuple[Options | None, list[DeclaredSchedule]]:
-        """Import a task, and return its options and its schedules."""
+    def load(self, name: str) -> tuple[Options, list[DeclaredSchedule]]:
+        """Import a task, and return its options and its schedules. Raises whatever the import raises."""
         try:
             self._options[name] = run_options(task_at(name), self._backend.options.get("TIMEOUT"))
             self._errors.pop(name, None)
-        except BaseException as error:  # `decode` raises it for each of the tasks
+        except BaseException as error:  # re-raised, and again by `decode` for each of the tasks
             self._errors[name] = error
+            raise
         finally:
-            for connection in connections.all(initialized_only=True):
-                connection.close_if_unusable_or_obsolete()
-        return self._options.get(name), self._schedules_of(name)
+            schedules = self._schedules_of(name)  # also to log those that cannot fire
+            close_old_connections()
+        return self._options[name], schedules
 
     def _schedules_of(self, task: str) -> list[DeclaredSchedule]:
         schedules = []

@@ -102,9 +102,9 @@ def worker_class(
             try:
                 stored = _read_current_task(self, mark)
                 result = stored_result(stored, _decode(payload, stored, self._palm_catalog))
-                retried = (Retry, *options.retry_on) if self.message.tries <= options.retries else ()
+                can_retry = self.message.tries <= options.retries
                 with nullcontext() if options.timeout_ns is None else abort_statements_if_killed():
-                    return _execute(result, type(backend), retried, mark)
+                    return _execute(result, type(backend), (Retry, *options.retry_on) if can_retry else (), mark)
             except KeyboardInterrupt as error:
                 replacement = TaskInterrupted("the task raised KeyboardInterrupt")
                 note_class(replacement, error)
@@ -147,7 +147,8 @@ def _read_current_task(server: Server, mark: Callable[[str], None]) -> StoredTas
         info = stored.info
         if info.state != "running":  # a neighbour may have held the GIL for long since the claim
             raise JobCancelled(f"task {info.id!r} was cancelled or taken over before it started")
-        if info.attempts == 1 and info.start_by is not None and info.start_by < time.time():
+        is_first_try = info.attempts == 1 + sum(map(is_not_deployed, info.tries))
+        if is_first_try and info.start_by is not None and info.start_by < time.time():
             raise expired_error(info.id)
         return stored
 

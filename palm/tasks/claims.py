@@ -267,7 +267,7 @@ class Claims:
     def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
         sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
         started_at = dict[int, float](tx.for_tasks(sql, [outcome.claim.number for outcome in outcomes]))
-        failed, overdue, retried = list[Row](), list[Row](), list[Row]()
+        failed, overdue, retried, waiting = list[Row](), list[Row](), list[Row](), list[Row]()
         for claim, error, retry, is_running, is_past_once in outcomes:
             entry = encode_try(
                 tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(claim.number)
@@ -278,17 +278,18 @@ class Claims:
                 (overdue if is_running else failed).append(row)
             else:
                 stored = tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload
-                retried.append((*stored, FAILED_STAGE if is_past_once else None, *last))
+                is_wait = retry.tries == claim.failed_tries  # for a deploy, so the function has not started
+                (waiting if is_wait else retried).append((*stored, FAILED_STAGE if is_past_once else None, *last))
         shared = f"replay_from = COALESCE(?, replay_from), history = history || ? WHERE {_IS_CURRENT}"
         fail = f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
         _update(tx, f"{fail}, {shared}", overdue)
         _update(tx, f"{fail}, {_END_CLAIM}, {shared}", failed)
-        _update(
-            tx,
+        delay = (
             "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
-            f"resume_payload = COALESCE(?, resume_payload), start_by = NULL, crashes = 0, {_END_CLAIM}, {shared}",
-            retried,
+            f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
         )
+        _update(tx, f"{delay}, start_by = NULL, crashes = 0, {shared}", retried)
+        _update(tx, f"{delay}, {shared}", waiting)
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
         """Commit an at-most-once stage that has finished after a cancellation, so that a replay does not repeat it."""

@@ -144,16 +144,17 @@ class DjangoTasks:
                 continue
             # Once a task that has crashed finds no child, look only for those of its name that have not crashed.
             also = "AND crashes = 0" if skipped.count(Wanted(name, True)) >= count else ""
-            sql = f"SELECT number, crashes {_OF_LANE} AND name = ? AND number >= ? AND holder IS NULL {also}"
+            sql = f"SELECT number, crashes, start_by {_OF_LANE} AND name = ? AND number >= ? AND holder IS NULL {also}"
             if not (rows := tx.execute(f"{sql} ORDER BY number LIMIT 1 {tx.skip_locked}", [*values, name, number])):
                 continue
-            [(found, crashes)] = rows
+            [(found, crashes, start_by)] = rows
             if found > number:
                 add_next(name, found)
                 continue
             task = Wanted(name, crashes > 0)
             if not awaited and self.children.can_start([*starting, task]):
-                if rate and not self._rates.spend(tx, name, rate):
+                has_expired = not crashes and start_by is not None and start_by <= tx.now  # its claim will fail
+                if rate and not has_expired and not self._rates.spend(tx, name, rate):
                     more_at = min(more_at, tx.now + CHILD_POLL_S)
                     continue
                 numbers.append(number)

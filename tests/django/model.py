@@ -149,8 +149,10 @@ class DjangoTasks(Fates):
     def pause_name(self, function: str) -> None:
         self.toggle_pause(f"shop_quick.{function}")
 
-    @rule()
-    def deploy_missing_module(self) -> None:
+    @rule(expires=st.sampled_from([3, 600]))
+    def deploy_missing_module(self, expires: float) -> None:
+        self.enqueue_task("missing", "plain", 0, expires=expires)
+        self.sim.run(5)
         self.is_deployed = True
         self.deploy(6)
 

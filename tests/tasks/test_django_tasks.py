@@ -190,6 +190,14 @@ def test_waiting_for_a_deploy_uses_up_no_retry() -> None:
         assert len(STARTS) == 10 + 7
 
 
+def test_task_expires_while_it_waits_for_a_deploy() -> None:
+    with Simulation(seed=1) as sim:
+        sim.serve(worker, name="django", functions=["run"])
+        with pytest.raises(palm.DeadlineExpired):
+            sim.client().enqueue("django.run", payload("shop.late"), expires=4).result()
+        assert 0 < len(STARTS) <= 4
+
+
 @pytest.mark.parametrize("seed", seeds(4))
 def test_rolling_deploy_neither_drops_nor_doubles_a_firing_and_ends_with_the_new_schedules(seed: int) -> None:
     """Old workers also restart in the middle of the deploy, with their old settings."""

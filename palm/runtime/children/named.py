@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from palm.ports.host import Host
 from palm.runtime.children.pool import ChildPool, PooledChild
 from palm.runtime.children.queue import MAX_ISOLATED_CALLS, ChildBatch
-from palm.runtime.children.server import question
+from palm.runtime.children.server import Loaded, question
 from palm.runtime.user_code.declarations.options import MAX_RETRIES, Options
 
 SLOW_IMPORT_NS = 10_000_000_000
@@ -32,6 +32,9 @@ MAX_IMPORT_CRASHES = 3
 FAILURE_KEPT_NS = 5_000_000_000
 CRASHES_KEPT_NS = 30_000_000_000
 """How long the outcome of an import that has raised, or keeps crashing, stands for that of another try."""
+
+EXCLUSIVE_NS = 600_000_000_000
+"""How long a module counts as one that only a single process can import. The failure may have had another cause."""
 
 REFUSAL_NS = 20_000_000
 """How long claims are returned after one has found no child, so that those behind it do not overtake it."""
@@ -57,8 +60,8 @@ class _Module:
     """The children that are loading one of its tasks, and since when."""
     is_proven: bool = False
     has_failed: bool = False
-    is_exclusive: bool = False
-    """Whether it cannot be imported twice at once, as when it opens a port."""
+    exclusive_until: int = 0
+    """Set when it has failed in one child and works in another, as when it opens a port."""
     crashes: int = 0
     crashed_at: int = 0
     cause: str = ""
@@ -92,7 +95,7 @@ class NamedChildren:
         self._reports: dict[str, str] = {}
         self._refuses_until = 0
         self._is_polling = False
-        pool.on_change = self._on_change
+        pool.on_room, pool.on_exit = self._advance, self._on_exit
 
     @property
     def is_unable(self) -> bool:
@@ -122,7 +125,7 @@ class NamedChildren:
         """Whether later tasks should wait until this one has a child. They do not if the delay is its own fault."""
         module, options = self._module(task.name), self._options.get(task.name)
         is_missing = options is not None and not options.label
-        is_at_fault = task.has_crashed or is_missing or module.has_failed or module.is_exclusive
+        is_at_fault = task.has_crashed or is_missing or module.has_failed or self._is_exclusive(module)
         return not (is_at_fault or self._is_slow(module) or self._pool.start_error)
 
     def _module(self, name: str) -> _Module:
@@ -130,6 +133,9 @@ class NamedChildren:
 
     def _is_slow(self, module: _Module) -> bool:
         return any(self._host.now() - since > SLOW_IMPORT_NS for since in list(module.loading.values()))
+
+    def _is_exclusive(self, module: _Module) -> bool:
+        return self._host.now() < module.exclusive_until
 
     def _is_broken(self, name: str) -> bool:
         module = self._module(name)
@@ -145,7 +151,7 @@ class NamedChildren:
         if self._concurrency > 1 and (task.has_crashed or options.at_most_once):
             return False  # a neighbour's crash would count against it
         module = self._module(task.name)
-        return options.shares_process and not (module.is_exclusive and self._shared not in module.children)
+        return options.shares_process and not (self._is_exclusive(module) and self._shared not in module.children)
 
     def _find(self, task: Wanted, taken: Collection[PooledChild] = ()) -> PooledChild | None:
         shared, may_share = self._shared, self._may_share(task)
@@ -214,11 +220,14 @@ class NamedChildren:
         self._reports[id] = name
         self._advance()
 
-    def _on_change(self) -> None:
-        members = self._pool.members
-        if self._shared not in members:
+    def _on_exit(self, child: PooledChild) -> None:
+        if child is self._shared:
             self._shared = None
-        for child in [child for child in self._asking if child not in members]:
+        for module in list(self._modules.values()):
+            module.children.discard(child)
+        for children in list(self._loaded.values()):
+            children.pop(child, None)
+        if child in self._asking:
             self._asking.pop(child)(None)
         self._advance()
 
@@ -283,74 +292,80 @@ class NamedChildren:
 
     def _prepare_child(self, task: Wanted, taken: Collection[PooledChild]) -> PooledChild | None:
         """Return the child that will be able to run the task, or None if another must be started."""
-        name, module, may_share = task.name, self._module(task.name), self._may_share(task)
-        is_safe = module.is_proven and not module.has_failed
+        module, may_share = self._module(task.name), self._may_share(task)
+        is_safe = module.is_proven and not module.has_failed and not self._is_exclusive(module)
         for child in module.loading:
             is_suitable = child is self._shared if may_share and self._shared else child not in taken
             if is_suitable or not is_safe:
                 return child
+        if self._pool.is_in_process and self._shared is None:
+            self._share(self._pool.idle)
         shared = self._shared
-        if shared is not None and (shared in module.children or is_safe) and may_share or self._pool.is_in_process:
-            shared = shared or self._share(self._pool.idle)
-            if shared is not None and not self._has_loaded(shared, name):
-                self._load(shared, name)
+        if may_share and shared is not None and (is_safe or shared in module.children or self._pool.is_in_process):
+            self._load(shared, task.name)
             return shared
-        idle = [child for child in self._pool.idle if child not in taken]
-        if module.is_exclusive and module.children:
-            idle = [child for child in idle if child in module.children]
-        has_no_other = self._pool.start_error or (module.is_exclusive and shared in module.children)
-        if not idle and shared is not None and not shared.calls and shared not in (*taken, *self._asking):
-            if has_no_other:
-                self._shared, shared.is_reserved, idle = None, False, [shared]
-                self._pool.on_idle(shared)
-            elif name not in self._options and not module.has_failed:
-                idle = [shared]  # most projects therefore need only one child
-        if not idle:
-            return next(iter(module.children), None) if module.is_exclusive else None
-        child = max(idle, key=lambda child: (self._has_loaded(child, name), child in module.children))
-        if not self._has_loaded(child, name):
-            self._load(child, name)
-        elif may_share and self._shared is None:
+        if not (idle := self._idle_for(task.name, taken)):
+            return next(iter(module.children), None) if self._is_exclusive(module) else None
+        child = max(idle, key=lambda child: (self._has_loaded(child, task.name), child in module.children))
+        if may_share and shared is None and self._has_loaded(child, task.name):
             self._share([child])
+        self._load(child, task.name)
         return child
 
-    def _share(self, idle: Sequence[PooledChild]) -> PooledChild | None:
+    def _idle_for(self, name: str, taken: Collection[PooledChild]) -> list[PooledChild]:
+        """Return the idle children that may load a task. The shared one is the last resort."""
+        module, shared = self._module(name), self._shared
+        is_confined = self._is_exclusive(module) and module.children
+        idle = [child for child in self._pool.idle if child not in taken]
+        if is_confined:
+            idle = [child for child in idle if child in module.children]
+        if idle or shared is None or shared.calls or shared in taken or shared in self._asking:
+            return idle
+        if self._pool.start_error or (is_confined and shared in module.children):  # no other child can run the task
+            self._shared, shared.is_reserved = None, False
+            self._pool.idle.append(shared)
+            return [shared]
+        is_new = name not in self._options and not module.has_failed and not is_confined
+        return [shared] if is_new else []  # most projects therefore need only one child
+
+    def _share(self, idle: Sequence[PooledChild]) -> None:
         if idle:
             self._shared = idle[0]
             self._shared.is_reserved = True
             self._pool.take(self._shared)
-        return self._shared
 
     def _load(self, child: PooledChild, name: str) -> None:
-        if child not in self._asking:
+        if child not in self._asking and not self._has_loaded(child, name):
             self._module(name).loading[child] = self._host.now()
             self._ask(child, name, "", partial(self._on_loaded, child, name))
 
     def _on_loaded(self, child: PooledChild, name: str, answer: bytes | None) -> None:
-        module, members = self._module(name), self._pool.members
+        module, now = self._module(name), self._host.now()
         del module.loading[child]
-        module.children &= set(members)
         if answer is None:
-            module.crashes, module.crashed_at, module.cause = module.crashes + 1, self._host.now(), child.exit_cause
+            module.crashes, module.crashed_at, module.cause = module.crashes + 1, now, child.exit_cause
             module.has_failed = True
             return
-        options, extra = pickle.loads(answer)
-        loaded = {other: until for other, until in self._loaded[name].items() if other in members}
-        if options is not None:
+        loaded: Loaded = pickle.loads(answer)
+        works_elsewhere = (module.children or module.loading) and child not in module.children
+        if loaded.options is not None:
             module.children.add(child)
             module.is_proven, module.has_failed, module.crashes = True, False, 0
-            if self._pool.is_in_process:
-                options = replace(options, timeout_ns=None, shares_process=True, runs_to_completion=True)
-            self._options[name] = options
-            self._loaded[name] = {other: until for other, until in loaded.items() if until == inf} | {child: inf}
+            self._add_task(child, name, loaded.options)
             if name in self._preloads:
-                self._preloads.pop(name)(extra)
-        elif module.children and child not in module.children and not module.is_exclusive:
-            module.is_exclusive = True
+                self._preloads.pop(name)(loaded.extra)
+        elif works_elsewhere and not loaded.is_missing:
+            module.exclusive_until = now + EXCLUSIVE_NS
         else:
             module.has_failed = not module.children
-            self._options[name] = _UNKNOWN
-            self._loaded[name] = {child: self._host.now() + FAILURE_KEPT_NS}
+            self._options[name], self._loaded[name] = _UNKNOWN, {child: now + FAILURE_KEPT_NS}
+
+    def _add_task(self, child: PooledChild, name: str, options: Options) -> None:
+        if self._pool.is_in_process:
+            options = replace(options, timeout_ns=None, shares_process=True, runs_to_completion=True)
+        if self._options.get(name) is _UNKNOWN:
+            self._loaded[name] = {}
+        self._options[name], self._loaded[name][child] = options, inf
 
     def _ask(self, child: PooledChild, name: str, id: str, done: Callable[[Any], None]) -> None:
         """Send a child a question. `done` gets its answer, or None if the child dies."""

@@ -130,8 +130,9 @@ class ChildPool:
         """The error from the most recent failure to start a child process. It is reset to "" when a child process
         starts successfully.
         """
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when a child process has become idle or has exited."""
+        self.on_room: Callable[[], None] = lambda: None
+        """Called when a child process has become idle."""
+        self.on_exit: Callable[[PooledChild], None] = lambda member: None
         self.fallback: StartChild | None = None
         """Starts a stand-in that runs in this process, if the first child processes fail to start."""
         self.own_start_ns = 0
@@ -317,11 +318,11 @@ class ChildPool:
     def on_idle(self, member: PooledChild) -> None:
         self.idle.append(member)
         self._dispatch()
-        self.on_change()
+        self.on_room()
 
     def on_last_call_ended(self, member: PooledChild) -> None:
         if member.is_reserved:
-            self._host.call_soon(self.on_change)
+            self._host.call_soon(self.on_room)
             return
         if self._shared is member:
             self._shared = None
@@ -347,14 +348,14 @@ class ChildPool:
             self._is_backing_off = True
             self._host.call_at(self._host.now() + delay_ns, self._end_backoff)
             self._return_waiting_work()
-            self.on_change()
+            self.on_exit(member)
             return
         activity = f" while it ran {', '.join(sorted({work.function for work in assignments}))}" if assignments else ""
         self._warn(f"{name} {cause}{activity}" + ", because its result is no longer needed" * member.was_killed)
         if assignments and not self._members:
             self._start_child()  # for the remaining work
         member.withdraw_unstarted()
-        self.on_change()
+        self.on_exit(member)
         for work in assignments:
             work.on_done(f"{member.child.name} {cause}")
         self._return_waiting_work()

@@ -8,7 +8,7 @@ import pickle
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
@@ -38,14 +38,22 @@ _QUESTION = -1 << 62
 """The `invoke_id` of a question. It never travels between instances, so no client can ask one."""
 
 
+class Loaded(NamedTuple):
+    """A child's answer to the request to load a task. `options` is None if the import has raised."""
+
+    options: Options | None
+    extra: Any = None
+    is_missing: bool = False
+
+
 class Catalog(Protocol):
     """The tasks of one process. A server whose function has `Options.name_of` has it as `_palm_catalog`."""
 
     start_ns: int
     """How long this process took to load the program."""
 
-    def load(self, name: str) -> tuple[Options | None, Any]:
-        """Import a task. Returns its options, or None if that fails, and a value for `NamedChildren.preload`."""
+    def load(self, name: str) -> tuple[Options, Any]:
+        """Import a task, and return its options and a value for `NamedChildren.preload`. It may raise anything."""
         ...
 
     def options_for(self, payload: bytes) -> Options:
@@ -178,10 +186,12 @@ class ChildServer:
         if id:
             self.catalog.on_killed(id)
             return b""
-        options, extra = self.catalog.load(name)
-        if options is not None:  # the parent would import a module to unpickle its exceptions
-            options = replace(options, retry_on=(TimeoutError,) * options.retries_timeouts)
-        return pickle.dumps((options, extra))
+        try:
+            options, extra = self.catalog.load(name)
+        except BaseException as error:  # the task's messages report it
+            return pickle.dumps(Loaded(None, is_missing=isinstance(error, ImportError)))
+        # The parent would import a module to unpickle its exceptions.
+        return pickle.dumps(Loaded(replace(options, retry_on=(TimeoutError,) * options.retries_timeouts), extra))
 
     def items(self, messages: ChildMessages, notice: Callable[[], int]) -> list[RunningMessage]:
         """Convert messages from the parent process to `RunningMessage` objects. Each deadline is computed by adding the
