@@ -1,4 +1,7 @@
-"""The state machine of tasks, with functions that crash the process in which others run."""
+"""The state machine of tasks, with functions that crash the process in which others run.
+
+`PALM_ALL_EXAMPLES=yes` makes it a long run.
+"""
 
 from __future__ import annotations
 
