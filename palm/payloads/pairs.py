@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 from collections.abc import Iterable, Mapping
 from operator import attrgetter
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
@@ -38,8 +38,7 @@ class PairCodec:
         self.value = PairField("value", value_hint, is_pickled=is_pickled)
         self._is_pickled = is_pickled
         self._has_plain_keys = bool(self.key.scalars) and float not in self.key.scalars  # 0.0 equals -0.0
-        self.has_fixed_values = bool(self.value.scalars) and self.value.scalars <= {int, float, bool}
-        """Whether combining two values gives a value of about the same size."""
+        self._number_bytes = _number_bytes(value_hint) if self.value.scalars else 0
         self._scalars = self.key.scalars | self.value.scalars
         self._plain_decoder: Any = None
         # In a text that has both, the strings that need a mark cannot be told from the others.
@@ -50,8 +49,8 @@ class PairCodec:
     # -- from `map` ---------------------------------------------------------------------------------------------------
 
     def read(self, pairs: Any) -> tuple[list[Any], list[Any], int]:
-        """Return the keys and values that `map` has produced, and the encoded size of the values. No value is shared
-        with the caller or with another pair, unless it is immutable. Raises BadPair for an invalid pair.
+        """Return the keys and values that `map` has produced, and the encoded size of the values unless they are
+        numbers. No mutable value is shared with the caller or with another pair. Raises BadPair for an invalid pair.
         """
         if isinstance(pairs, Mapping):
             pairs = pairs.items()
@@ -76,7 +75,7 @@ class PairCodec:
         if has_plain_values:
             if not self.value.is_plain(values):
                 values = list(map(self.value.copy, values))
-            size_bytes = len(_JSON.encode(values))
+            size_bytes = 0 if self._number_bytes else len(_JSON.encode(values))
         return keys, values, size_bytes
 
     def _key_for(self, key: Any) -> Any:
@@ -84,14 +83,14 @@ class PairCodec:
         return copy if type(copy) in (bytes, str) else encode_key(lambda _: encoded, copy)
 
     def size_of(self, keys: list[Any]) -> int:
-        """Return an upper bound for the size of these keys' entries, without the values. An entry has its key twice."""
+        """Return the size of the entries with these keys, each of which is stored twice. Only numeric values count."""
         if self.key.hint is bytes and self._has_plain_keys:
             key_bytes = sum(map(len, keys)) * 7 // 3  # once in base64
         elif self._has_plain_keys:
             key_bytes = 2 * len(_JSON.encode(keys))
         else:
             key_bytes = sum(2 * len(self._encode_key(key)) + len(encoding_and_identity(key)[1]) for key in keys)
-        return key_bytes + ENTRY_BYTES * len(keys)
+        return key_bytes + (ENTRY_BYTES + self._number_bytes) * len(keys)
 
     # -- tables -------------------------------------------------------------------------------------------------------
 
@@ -112,7 +111,9 @@ class PairCodec:
             return None
         lines = _JSON.encode_lines(zip(keys, values, strict=True))
         if bytes in self._scalars:
-            lines = lines.replace(b'",', b'"%b,' % BASE64).replace(b'"]', b'"%b]' % BASE64)
+            lines = lines.replace(b'",', b'"%b,' % BASE64)
+        if bytes in self._scalars and (self.key.hint is not bytes or bytes in self.value.scalars):
+            lines = lines.replace(b'"]', b'"%b]' % BASE64)
         return lines.split(b"\n")[:-1]
 
     def encode(self, key: Any, value: Any) -> bytes:
@@ -139,3 +140,10 @@ class PairCodec:
             return pickle.dumps(key), value
         comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
         return pair[1:comma], self.value.codec.decode(pair[comma + 1 : -1])
+
+
+def _number_bytes(hint: Any) -> int:
+    """Return the usual limit for the encoding of a number or a tuple of numbers, or 0 for another plain type."""
+    if sizes := list(map(_number_bytes, get_args(hint))):
+        return sum(sizes) if all(sizes) else 0
+    return {bool: 6, int: 12, float: 25}.get(hint, 0)

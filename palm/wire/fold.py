@@ -18,7 +18,7 @@ from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold, KeyIdentities
 
-MIN_KEYS_TO_PARTITION = 4_096
+MIN_KEYS_TO_PARTITION = 32_768
 """A smaller table is merged faster as a whole than in 64 requests."""
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()

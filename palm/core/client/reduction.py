@@ -25,6 +25,12 @@ other, as in a log-structured merge tree (O'Neil et al. 1996), so that large par
 again.
 """
 
+SIZE_FAN_IN = 4
+MIN_BYTES_TO_MERGE = 1024 * 1024
+"""A map-reduce's tables are few and large, and usually share most keys. Once they total this size, they are merged as
+soon as they are `SIZE_FAN_IN` times as large as the largest, which bounds the client's memory and the last merge.
+"""
+
 MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
 """If the client holds more than this many partial results, the client merges adjacent ones without waiting for more to
@@ -97,8 +103,9 @@ class Reduction:
     the reduction produces a single result at the end of the job.
     """
 
-    def __init__(self, every: int) -> None:
+    def __init__(self, every: int, *, merges_by_size: bool = False) -> None:
         self.every = every
+        self._merges_by_size = merges_by_size
         self.partial_count = 0
         """The number of partial results that the client holds, including those that a merge is still computing."""
         self.message_count: int | None = None
@@ -156,7 +163,9 @@ class Reduction:
         rounds: list[Round] = []
         is_crowded = self.partial_count > MAX_PARTIALS
         for covered in list(self._starts.values()) if is_crowded else list(self._changed):
-            for start, stop in reversed(_mergeable(covered.partials, is_crowded or self._is_complete(covered))):
+            is_large = self._merges_by_size and _is_large(covered.partials)
+            ignore_levels = is_crowded or is_large or self._is_complete(covered)
+            for start, stop in reversed(_mergeable(covered.partials, ignore_levels)):
                 rounds.append(self._start_round(covered, start, stop))
         self._changed.clear()
         return rounds
@@ -240,6 +249,11 @@ class Reduction:
 
     def _is_group_boundary(self, boundary: int) -> bool:
         return bool(self.every) and boundary % self.every == 0
+
+
+def _is_large(partials: list[Partial]) -> bool:
+    sizes = [sum(map(len, partial.table or ())) for partial in partials]
+    return sum(sizes) >= max(MIN_BYTES_TO_MERGE, SIZE_FAN_IN * max(sizes, default=0))
 
 
 def _mergeable(partials: list[Partial], ignore_levels: bool) -> list[tuple[int, int]]:

@@ -399,14 +399,14 @@ def _find_other_kind(records: tuple[Record, ...], instance: Instance) -> Instanc
     """Return the oldest registered instance whose server kind differs from the kind of `instance`, or None if there is
     no such instance.
     """
-    conflicting = [other for other in decode_instances(records) if other.kind != instance.kind]
+    conflicting = [other for other in decode_instances(records) if other.class_name != instance.class_name]
     return min(conflicting, key=lambda other: (other.started_ms, other.peer), default=None)
 
 
 def _name_taken(instance: Instance, other: Instance, ttl_s: int) -> NameTaken:
     return NameTaken(
-        f"{instance.server!r} is a {other.kind}: {other.peer} on {other.host or other.display_address} "
-        f"(pid {other.pid}) serves {', '.join(other.functions)} under that name; this is a {instance.kind}. "
+        f"{instance.server!r} is a {other.class_name}: {other.peer} on {other.host or other.display_address} "
+        f"(pid {other.pid}) serves {', '.join(other.functions)} under that name; this is a {instance.class_name}. "
         "Choose another name, or "
         f"stop those instances first (`palm drain {instance.server}`; a crashed one disappears after {ttl_s} s)"
     )

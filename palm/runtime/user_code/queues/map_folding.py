@@ -24,13 +24,8 @@ from palm.wire.fold import encode_partitioned
 MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
 """The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
 
-NUMBER_GROWTH_BYTES = 8
-"""How much longer the encoding of a number is expected to get as others are added to it."""
-
 KeyFailed = Callable[[UserCodeError, bytes], bytes]
 """Returns the encoded error that replaces the value of a key."""
-
-_MISSING: Any = object()
 
 
 class MapFolding:
@@ -64,8 +59,6 @@ class MapFolding:
         partial = self._partial_for(sequence, len(keys), self._codec.size_of(keys) + value_bytes)
         self._fold(partial, keys, values, failed)
         new_keys = list(islice(reversed(partial.values), len(partial.values) - len(partial.firsts)))
-        if self._codec.has_fixed_values and keys:
-            value_bytes = (value_bytes // len(keys) + NUMBER_GROWTH_BYTES) * len(new_keys)
         partial.size_bytes += self._codec.size_of(new_keys) + value_bytes
         partial.firsts += [sequence] * len(new_keys)
         partial.count += 1
@@ -99,16 +92,14 @@ class MapFolding:
         return self.partials[-1]
 
     def _fold(self, partial: PartialResult, keys: list[Any], values: list[Any], failed: KeyFailed) -> None:
-        table, function, get = partial.values, self._function, partial.values.get
+        table, function = partial.values, self._function
         pairs = zip(keys, values, strict=True)
         for key, value in pairs:
-            before = get(key, _MISSING)
-            if before is not _MISSING:
+            if key in table:
                 try:
                     is_interruptible = True  # see `signal_guard`
-                    value = function(before, value)  # `_combine`, without the cost of its call
-                    if type(value) is not type(before):
-                        value = self._codec.value.copy(value)
+                    combined = function(table[key], value)  # `_combine`, without the cost of its call
+                    table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
                     is_interruptible = False
                 except KeyboardInterrupt:  # as in `_pairs_of`
                     raise
@@ -121,13 +112,13 @@ class MapFolding:
                         skipped = dict(pairs)
                         table.update(skipped)
                         partial.failed.update(dict.fromkeys(skipped, partial.failed[key]))
-                    continue
-            table[key] = value
+            else:
+                table[key] = value
 
     def _combine(self, left: Any, right: Any) -> Any:
         is_interruptible = True  # noqa: F841  # see `signal_guard`
         value = self._function(left, right)
-        return value if type(value) is type(left) else self._codec.value.copy(value)
+        return value if type(value) is type(right) else self._codec.value.copy(value)
 
     def encode_partials(self, failed: KeyFailed) -> None:
         """Set `encoded` in each partial result. The codecs may call user code, so this runs on the user's thread."""
