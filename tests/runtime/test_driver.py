@@ -467,3 +467,14 @@ def test_link_is_retried_when_descriptors_run_out(monkeypatch: pytest.MonkeyPatc
     scene.run(0.7)
     assert scene.host.transport.link_state(third.peer) == "up"
     assert scene.host.transport.link_state(fourth.peer) == "none"
+
+
+def test_frames_that_are_read_together_are_joined_only_if_they_continue_each_other() -> None:
+    scene, codec = Scene(), Codec()
+    events: list[Event] = []
+    scene.node.respond = lambda event: events.append(event) or []
+    scene.driver.joins_batches = True
+    batches = [Batch(HEADER, 0, sequences, [b""] * len(sequences)) for sequences in ([0, 1], [2], [2], [4, 5])]
+    frames = [frame for batch in batches for frame in codec.encode([batch])]
+    scene.driver._on_arrivals([Arrived(scene.near.transport.peer, frames)])
+    assert [list(event.batch.sequences) for event in events] == [[0, 1, 2], [2], [4, 5]]
