@@ -18,9 +18,6 @@ from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold, KeyIdentities
 
-MIN_KEYS_TO_PARTITION = 32_768
-"""A smaller table is merged faster as a whole than in 64 requests."""
-
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
 _INDEX_TAG = _INDEX.rstrip(b"\0")
 
@@ -78,13 +75,6 @@ def _decode_identities(fold: Fold) -> list[str] | None:
     return list(chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables))
 
 
-def encode_partitioned(table: Table) -> bytes:
-    """Encode a table so that, if it is large, a client can divide it by key without decoding it."""
-    if len(table.keys) < MIN_KEYS_TO_PARTITION:
-        return encode_table(table)
-    return join_partitions(list(map(encode_table, table.partition())))
-
-
 def join_partitions(partitions: Sequence[bytes]) -> bytes:
     return b"".join([Fold(partition_bytes=map(len, partitions)).SerializeToString(), *partitions])
 
@@ -96,7 +86,8 @@ def is_partitioned(raw: bytes) -> bool:
 def split_partitions(raw: bytes) -> list[bytes]:
     """Return the encoded partitions of any table. Only a table that is not partitioned has to be decoded for this."""
     if not is_partitioned(raw):
-        return list(map(encode_table, decode_tables(raw).partition()))
+        table = decode_tables(raw)
+        return list(map(encode_table, table.partition(table.partition_numbers())))
     ends = accumulate(_parse(raw[: len(_INDEX)]).partition_bytes, initial=len(_INDEX))
     return [raw[start:stop] for start, stop in pairwise(ends)]
 

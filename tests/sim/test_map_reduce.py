@@ -20,10 +20,10 @@ import palm
 from palm import MapReduceServer, RegisteredServer
 from palm.core.client import reduction_merge
 from palm.core.client.reduction import Reduction
+from palm.core.reduction import folding
 from palm.errors import BadRequest, MessageFailed
 from palm.runtime.user_code.queues import map_folding
 from palm.testing.simulate import Simulation, simulate
-from palm.wire import fold
 
 SEEDS = range(12 if os.environ.get("PALM_ALL_EXAMPLES") else 1)
 
@@ -123,7 +123,7 @@ def test_results_are_those_of_a_plain_loop(key, value, seed, monkeypatch):
     (key_hint, key_of), (value_hint, value_of, combine) = KEYS[key], VALUES[value]
     random = Random(f"{key} {value} {seed}")
     monkeypatch.setattr(map_folding, "MAX_SPAN", random.choice([1, 3, 100]))
-    monkeypatch.setattr(fold, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
+    monkeypatch.setattr(map_folding, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
     monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", random.choice([200, 10**6]))
     choices = [random.choices(range(5), k=random.randrange(5)) for _ in range(20)]
 
@@ -293,6 +293,25 @@ def test_tables_cover_long_spans_and_all_workers_stay_busy(spans):
         assert list(results) == [(b"a", 1000)]
         assert sim.now - began < 1.1 * 1000 * 0.005 / 2
     assert len(spans) < 16 and max(spans) > 250
+
+
+def test_jobs_that_share_the_workers_each_get_long_spans(spans):
+    with simulate(Words, name="words", instances=3, service_s=0.005) as sim:
+        client = sim.client()
+        jobs = [
+            client.map([word + b" " * 30_000] * 100, "words.add", returns=tuple[bytes, int]) for word in (b"a", b"b")
+        ]
+        assert list(map(list, jobs)) == [[(b"a", 100)], [(b"b", 100)]]
+    assert len(spans) < 20
+
+
+def test_client_merges_large_tables_early():
+    reduction = Reduction(0, merges_by_size=True)
+    rounds = []
+    for sequence in range(6):
+        reduction.absorb(folding.Span(sequence, 1), bytes(200_000))
+        rounds.append(len(reduction.start_rounds()))
+    assert rounds == [0, 0, 0, 0, 0, 1]
 
 
 class Sleeper(Words):

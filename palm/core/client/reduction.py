@@ -25,7 +25,7 @@ other, as in a log-structured merge tree (O'Neil et al. 1996), so that large par
 again.
 """
 
-SIZE_FAN_IN = 4
+SIZE_FAN_IN = 6
 MIN_BYTES_TO_MERGE = 1024 * 1024
 """A map-reduce's tables are few and large, and usually share most keys. Once they total this size, they are merged as
 soon as they are `SIZE_FAN_IN` times as large as the largest, which bounds the client's memory and the last merge.

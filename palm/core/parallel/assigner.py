@@ -76,7 +76,7 @@ class Assigner:
     def assign(self, now: int) -> Assignments:
         """Assign as many queued messages as the workers' flow control windows allow."""
         result, queue, suspects = Assignments([], []), self._table.queue, self._table.suspects
-        workers = {peer: worker for peer, worker in self._workers.items() if worker.credit and not worker.paused}
+        workers = {peer: worker for peer, worker in self._workers.items() if worker.is_active}
         if self._table.delayed:
             self._table.requeue_due(now)
         reserved: set[Peer] = set()
@@ -109,9 +109,7 @@ class Assigner:
             suspects.must_yield = False
             (window, room), share = chosen, shares[head.flow]
             if self._planner is not None:
-                peer, queued = window.destination.peer, min(room * len(workers), queue.counts[head.flow])
-                count = self._planner.start_span(workers[peer], workers.values(), head, queued, now)
-                self._assign_span(head, min(room, count), peer, result, now)
+                self._assign_span(self._planner, head, room, window.destination.peer, result, now)
                 continue
             if share >= LARGE_SHARE and window.slots:
                 share = max(share, window.limit // 4)
@@ -140,14 +138,15 @@ class Assigner:
                 return head
         return None
 
-    def _assign_span(self, first: WorkUnit, count: int, peer: Peer, result: Assignments, now: int) -> None:
-        """Assign up to `count` messages to a worker, from `first` and the following units of the same flow and form."""
-        queue, head = self._table.queue, first
-        while count > 0 and head.header.form == first.header.form:
-            count -= self._assign_from(queue, head, count, peer, result, now)
-            if first.flow not in queue.counts:
-                return
-            [head] = (unit for unit in queue.heads() if unit.flow == first.flow)
+    def _assign_span(
+        self, planner: SpanPlanner, head: WorkUnit, room: int, peer: Peer, result: Assignments, now: int
+    ) -> None:
+        """Assign a span of at most `room` messages to a worker, from `head` and the next units of the same job."""
+        queue, active = self._table.queue, [worker for worker in self._workers.values() if worker.is_active]
+        queued = sum(unit.unfinished for unit in queue.units_of(head.header))
+        count = min(room, planner.start_span(self._workers[peer], active, head, queued, now))
+        while count > 0 and (units := queue.units_of(head.header)):
+            count -= self._assign_from(queue, units[0], count, peer, result, now)
 
     def _fill(self, peer: Peer, backlog: Backlog, max_count: int, result: Assignments, now: int) -> None:
         """Assign up to `max_count` messages from `backlog` to a worker, within the worker's flow control limits."""
@@ -166,7 +165,7 @@ class Assigner:
         the unit's deadline has passed, all of its messages are removed instead.
         """
         if head.expires is not None and head.expires <= now:
-            backlog.popleft(head.flow, min(max_count, head.unfinished))
+            backlog.popleft(head.header, min(max_count, head.unfinished))
             result.expired.append(self._table.remove_messages(head, range(len(head.messages))))
             return 0
         unit = self._table.dequeue(backlog, head, max_count)

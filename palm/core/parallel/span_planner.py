@@ -29,7 +29,7 @@ class SpanPlanner:
         """The recent time for one message, by flow and payload form. Requests to merge tables have their own form."""
 
     def start_span(self, worker: Worker, workers: Collection[Worker], head: WorkUnit, queued: int, now: int) -> int:
-        """Return how many of the `queued` messages of a flow, starting with `head`, to give to an idle worker."""
+        """Return how many of the `queued` messages of a job, starting with `head`, to give to an idle worker."""
         flow, form = head.flow, head.header.form
         running = sum(self._remaining(other, flow, now) for other in workers)
         count, message_ns = 1, self._message_ns.get((flow, form), SPAN_NS)

@@ -122,7 +122,7 @@ class Suspects:
                 # Wait longer for a worker that holds several messages: some of them may not have started yet, and one
                 # of those could also crash the worker.
                 if worker.is_settled_since(now - MAX_CLEARING_NS if worker.unfinished > 1 else crash_window_start):
-                    assign_unit(peer, self._to_isolate.popleft(head.flow))
+                    assign_unit(peer, self._to_isolate.popleft(head.header))
                     self.must_yield = True
             elif running[peer] or is_only_worker or worker.is_settled_since(crash_window_start):
                 fill(peer, self._to_group, suspect_room(1, _deaths_since(running[peer], crash_window_start)))

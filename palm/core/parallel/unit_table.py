@@ -162,7 +162,7 @@ class UnitTable:
 
     def dequeue(self, backlog: Backlog, head: WorkUnit, max_count: int) -> WorkUnit:
         """Remove up to `max_count` messages of `head`, a unit at the front of `backlog`, and return them as a unit."""
-        backlog.popleft(head.flow, min(max_count, head.unfinished))
+        backlog.popleft(head.header, min(max_count, head.unfinished))
         if head.unfinished <= max_count:
             return head
         unit = head.subset(range(max_count))

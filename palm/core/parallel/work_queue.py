@@ -12,7 +12,7 @@ from typing import Collection, Iterator, Sequence
 
 from msgspec import structs
 
-from palm.core.message import Batch, Peer, TaskKind, metadata_for, select_messages
+from palm.core.message import Batch, Header, Peer, TaskKind, metadata_for, select_messages
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
@@ -158,16 +158,18 @@ class Backlog:
         """Return the next work unit, skipping the queues listed in `skipped_flows`."""
         return next((unit for unit in self.heads() if unit.flow not in skipped_flows), None)
 
-    def popleft(self, flow: int, count: int = 1) -> WorkUnit:
-        """Remove and return the first work unit of the queue with the ID `flow`.
+    def units_of(self, header: Header) -> Sequence[WorkUnit]:
+        """Return the waiting units of the header's job and stage, in order."""
+        return self._queues[header.flow].queue_for(header) if header.flow in self._queues else ()
+
+    def popleft(self, header: Header, count: int = 1) -> WorkUnit:
+        """Remove and return the first work unit of the header's job and stage.
 
         `count` is the number of messages that are being dequeued. The queue adds `count` to the job's usage, so that
         every job gets a fair share.
         """
-        queue = self._queues[flow]
-        units = queue.next_queue()
-        assert units is not None, "empty queues are deleted"
-        unit = units.popleft()
+        flow, queue = header.flow, self._queues[header.flow]
+        unit = queue.queue_for(header).popleft()
         queue.record_served(unit.header, count)
         self.count -= unit.unfinished
         self.counts[flow] -= unit.unfinished

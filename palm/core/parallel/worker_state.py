@@ -57,6 +57,11 @@ class Worker:
     """The latest span of each flow, in a map-reduce."""
 
     @property
+    def is_active(self) -> bool:
+        """Whether the worker may be given messages."""
+        return bool(self.credit) and not self.paused
+
+    @property
     def unfinished(self) -> int:
         """The number of unfinished messages that are assigned to the worker."""
         return self.destination.in_flight

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from itertools import compress, count, islice
+from operator import ne
 from typing import Any, Callable, NamedTuple, Sequence
 
 from palm.core.delivery.dedup import DedupTable
@@ -124,7 +125,6 @@ class UserCode(NamedTuple):
     """Returns whether the current message is cancelled, in which case an error ends it instead of failing one key."""
 
     def combine(self, left: bytes, right: bytes) -> bytes:
-        is_interruptible = True  # noqa: F841  # see `signal_guard`
         value = self.function(left, right)
         return value if type(value) is bytes and len(value) <= self.max_value_bytes else self.checked_value(value)
 
@@ -227,12 +227,14 @@ class Folding:
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
     """Merge several partial results into one table, as described for `merge_entries`."""
-    return tables.select(merge_entries(tables, function, failed))
+    return tables.select(merge_entries(tables, function, failed, bytes))
 
 
-def merge_entries(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[int]:
+def merge_entries(
+    tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes], convert: Callable[[Any], Any]
+) -> list[int]:
     """Merge each key's entries into the first of them, and return the indices of those. `tables` holds the entries of
-    several partial results, concatenated in order.
+    several partial results, concatenated in order. A result whose type differs from the arguments' goes to `convert`.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
     encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
@@ -241,21 +243,23 @@ def merge_entries(tables: Table, function: Function, failed: Callable[[UserCodeE
     earliest: dict[bytes | str, int] = {}
     targets = list(map(earliest.setdefault, tables.groups(), count()))
     # Failures come first, because the values on both sides of a failed entry are not adjacent.
-    for index in compress(count(), has_failed):
-        if not has_failed[target := targets[index]]:
+    for index in list(compress(count(), has_failed)):
+        target = targets[index]
+        firsts[target] = min(firsts[target], firsts[index])  # failed entries are decoded last, and so out of order
+        if not has_failed[target]:
             values[target], has_failed[target] = values[index], True
-    for index, target in enumerate(targets):
-        if index == target:
-            continue
-        if firsts[index] < firsts[target]:
-            firsts[target] = firsts[index]
+    for target, value in compress(zip(targets, values, strict=True), map(ne, targets, count())):
         if has_failed[target]:
             continue
         try:
-            values[target] = function(values[target], values[index])
+            is_interruptible = True  # see `signal_guard`
+            combined = function(values[target], value)
+            values[target] = combined if type(combined) is type(value) else convert(combined)
+            is_interruptible = False
         except KeyboardInterrupt:  # as in `Folding.add`
             raise
         except BaseException as error:  # as in `Folding.add`
+            is_interruptible = False  # noqa: F841  # read from the stack
             values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
     return list(earliest.values())
 

@@ -95,16 +95,18 @@ class Table:
             None if identities is None else [identities[index] for index in indices],
         )
 
-    def partition(self) -> list[Table]:
-        """Split the table into `PARTITIONS` tables by a hash of the keys, which is the same in every process."""
-        has_identities = self.identities is None or any(self.identities)
-        names: Sequence[Any] = self.keys
-        if has_identities:
-            names = [group.encode() if isinstance(group, str) else group for group in self.groups()]
-        numbers = [checksum % PARTITIONS for checksum in map(crc32, names)]
-        if has_identities or any(self.failed):
-            return list(map(self.select, _scatter(range(len(numbers)), numbers)))
-        columns = [_scatter(column, numbers) for column in (self.keys, self.values, self.firsts)]
+    def partition_numbers(self) -> list[int]:
+        """Return the partition of each entry, by a hash of its key that is the same in every process."""
+        names: Sequence[Any] = self.groups()
+        if names is not self.keys:
+            names = [name.encode() if isinstance(name, str) else name for name in names]
+        return [checksum % PARTITIONS for checksum in map(crc32, names)]
+
+    def partition(self, numbers: list[int]) -> list[Table]:
+        """Split the table into `PARTITIONS` tables, given the result of `partition_numbers`."""
+        if self.identities is None or any(self.identities) or any(self.failed):
+            return list(map(self.select, scatter(range(len(numbers)), numbers)))
+        columns = [scatter(column, numbers) for column in (self.keys, self.values, self.firsts)]
         return [
             Table(keys, values, firsts, [False] * len(keys), [""] * len(keys))
             for keys, values, firsts in zip(*columns, strict=True)
@@ -119,7 +121,7 @@ class Table:
         return order
 
 
-def _scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
+def scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
     """Append each item to the list with the corresponding number, without a loop in Python."""
     lists: list[list[Any]] = [[] for _ in range(PARTITIONS)]
     deque(map(list.append, map(lists.__getitem__, numbers), column), maxlen=0)

@@ -8,21 +8,24 @@ codec when `map` produces it. From then on only the fold refers to it, and the f
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from sys import getrefcount
 from typing import Any
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserCodeError, merge_entries
-from palm.core.reduction.tables import Table
+from palm.core.reduction.tables import Table, scatter
 from palm.errors import BadFrame
 from palm.payloads.pair_field import BadPair
 from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.fold import encode_partitioned
+from palm.wire.fold import encode_table, join_partitions
 
 MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
 """The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
+
+MIN_KEYS_TO_PARTITION = 32_768
+"""A smaller table is merged faster as a whole than in partitions."""
 
 KeyFailed = Callable[[UserCodeError, bytes], bytes]
 """Returns the encoded error that replaces the value of a key."""
@@ -98,7 +101,7 @@ class MapFolding:
             if key in table:
                 try:
                     is_interruptible = True  # see `signal_guard`
-                    combined = function(table[key], value)  # `_combine`, without the cost of its call
+                    combined = function(table[key], value)
                     table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
                     is_interruptible = False
                 except KeyboardInterrupt:  # as in `_pairs_of`
@@ -115,11 +118,6 @@ class MapFolding:
             else:
                 table[key] = value
 
-    def _combine(self, left: Any, right: Any) -> Any:
-        is_interruptible = True  # noqa: F841  # see `signal_guard`
-        value = self._function(left, right)
-        return value if type(value) is type(right) else self._codec.value.copy(value)
-
     def encode_partials(self, failed: KeyFailed) -> None:
         """Set `encoded` in each partial result. The codecs may call user code, so this runs on the user's thread."""
         for partial in self.partials:
@@ -131,7 +129,17 @@ class MapFolding:
                     has_failed = [key in partial.failed for key in keys]
                 encoded_keys, identities = self._codec.table_keys(keys)
                 table = Table(encoded_keys, values, partial.firsts, has_failed, identities)
-                partial.encoded = encode_partitioned(self._with_encoded_pairs(table, keys, failed))
+                partial.encoded = self._encode(table, keys, failed)
+
+    def _encode(self, table: Table, keys: list[Any], failed: KeyFailed) -> bytes:
+        if len(keys) < MIN_KEYS_TO_PARTITION:
+            return encode_table(self._with_encoded_pairs(table, keys, failed))
+        numbers = table.partition_numbers()
+        parts = table.partition(numbers)
+        keys_by_part = [part.keys for part in parts] if keys is table.keys else scatter(keys, numbers)
+        # Encode one partition at a time, because its objects fit in the CPU's cache.
+        with_pairs = map(self._with_encoded_pairs, parts, keys_by_part, repeat(failed))
+        return join_partitions(list(map(encode_table, with_pairs)))
 
     def merge(self, tables: Table, failed: KeyFailed) -> Table:
         """Merge concatenated tables, whose failed entries come last, into one. `tables` is modified."""
@@ -145,7 +153,7 @@ class MapFolding:
         def on_error(user_error: UserCodeError, key: bytes) -> bytes:
             return failed(UserCodeError(key, _refusal_for(user_error.error)), key)
 
-        indices = merge_entries(tables, self._combine, on_error)
+        indices = merge_entries(tables, self._function, on_error, self._codec.value.copy)
         return self._with_encoded_pairs(tables.select(indices), [keys[index] for index in indices], failed)
 
     def _with_encoded_pairs(self, table: Table, keys: list[Any], failed: KeyFailed) -> Table:
