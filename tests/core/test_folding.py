@@ -248,8 +248,8 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     rounds = tree_fold([(sequence, {one[:1]: one}) for sequence, one in numbered.items()], 1 << 20, every)
     while rows := rounds.rows():
         rounds.record_results(called(rows))
-    assert [(run.span_from(0), run.count, table_of(run)) for run in rounds.partials] == [
-        (run.span_from(0), run.count, table_of(run)) for run in serial.partials
+    assert [(run.span, run.count, table_of(run)) for run in rounds.partials] == [
+        (run.span, run.count, table_of(run)) for run in serial.partials
     ]
 
 

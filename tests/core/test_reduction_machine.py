@@ -119,8 +119,8 @@ class Reductions(System):
             else:
                 folding.add(sequence, [payload])
         for run in folding.partials:
-            outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span_from(0).sequences)
-            outcomes[run.first] = (run.span_from(0), encode_partial(run), Status.FOLDED)
+            outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span.sequences)
+            outcomes[run.first] = (run.span, encode_partial(run), Status.FOLDED)
         return outcomes
 
     def deliver(self, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:

@@ -2,7 +2,7 @@
 ran.
 """
 
-from palm import ReduceServer, RegisteredServer, function
+from palm import MapReduceServer, ReduceServer, RegisteredServer, function
 
 
 class Ferry(RegisteredServer):
@@ -18,6 +18,14 @@ class Ferry(RegisteredServer):
 
 
 class Sum(ReduceServer):
+    def add(self, one: int, other: int) -> int:
+        return one + other
+
+
+class Tally(MapReduceServer):
+    def map(self, line: str) -> list[tuple[str, int]]:
+        return [(word, 1) for word in line.split()]
+
     def add(self, one: int, other: int) -> int:
         return one + other
 

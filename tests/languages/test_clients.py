@@ -59,7 +59,14 @@ def callers(request: pytest.FixtureRequest) -> CallerProcess:
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    scripts = LETTERS, f"{FERRY}:Ferry", f"{FERRY}:Sum", str(HERE / "desk.py"), str(ROOT / "examples/single/shout.py")
+    scripts = (
+        LETTERS,
+        f"{FERRY}:Ferry",
+        f"{FERRY}:Sum",
+        f"{FERRY}:Tally",
+        str(HERE / "desk.py"),
+        str(ROOT / "examples/single/shout.py"),
+    )
     with cluster() as made:
         for running in [made.start("run", script) for script in scripts]:
             running.wait_for("serves at")
@@ -177,6 +184,11 @@ def test_last_payloads_are_sent_when_the_source_pauses(callers: CallerProcess, o
             if number >= 3_000:
                 made.send([str(number)])
             assert made.next() == f"{number} {number}"
+
+
+def test_map_reduce_gives_a_pair_for_each_key(callers: CallerProcess, one: Served) -> None:
+    *pairs, ledger = callers.run(one.url, "job", "tally.add", lines=["tar rope", "tar"])
+    assert pairs == ['0 ["rope",1]', '1 ["tar",2]'] and "delivered=2" in ledger
 
 
 def test_reduction_gives_one_result(callers: CallerProcess, one: Served) -> None:

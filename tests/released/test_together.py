@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -191,6 +193,22 @@ def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
                 ["newsplit.letters", "newjoin.both"],
             ):
                 assert list(client.map([b"ab", b"cde" * 9] * 3, route)) == [(b"ab" + b"cde" * 9) * 3], route
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_older_client_calls_a_map_reduce(released: str) -> None:
+    """The two messages have enough keys for their tables to be partitioned."""
+    program = """if True:
+        import json, sys, palm
+        texts = [b" ".join(b"%d" % n for n in range(start, start + 40_000)) for start in (0, 1)]
+        with palm.Client(sys.argv[1], timeout=60) as client:
+            counts = dict(map(json.loads, client.map(texts, "numbers.add")))
+        assert counts == {0: 1, 40_000: 1} | dict.fromkeys(range(1, 40_000), 2)
+    """
+    with cluster() as deployment:
+        deployment.start("run", str(Path(__file__).with_name("numbers_server.py"))).wait_for("serves at")
+        subprocess.run([sys.executable, "-c", program, deployment.endpoint], cwd=Path(released).parent, check=True)
 
 
 @pytest.mark.long

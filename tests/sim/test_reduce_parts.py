@@ -7,11 +7,9 @@ import time
 import pytest
 
 from palm import HandlerFailed, ReduceServer, RegisteredServer
-from palm.core.client.reduction import Reduction
 from palm.core.message import Header, JobId, Peer, Split, Status
 from palm.core.route import parse_route
 from palm.core.server.spread import CHUNK_RESULTS, MAX_PACKED_BYTES, spread
-from palm.runtime.user_code.queues import fold
 from palm.testing.simulate import simulate
 
 
@@ -54,61 +52,6 @@ def test_parts_are_folded_in_order_and_a_failure_stays_with_its_message(seed: in
     assert isinstance(error, HandlerFailed) and error.sequence == 12
     assert [outcome for outcome in outcomes if outcome is not error] == expected([n for n in range(1, 21) if n != 13])
     assert tuple(job.ledger) == (20, 19, 1, 0, 0, 0)
-
-
-class Vocabulary(RegisteredServer):
-    def of(self, message):
-        yield from (b"%c%s," % (letter, message) for letter in b"abc")
-        if message == b"13":
-            yield b"b13"
-
-
-@pytest.mark.parametrize("fault", ["", "crash", "drain", "worker"])
-def test_large_table_waits_for_the_next_messages(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The messages in a waiting table have finished at the reducer, but are still counted exactly once."""
-    monkeypatch.setattr(fold, "MIN_KEYS_TO_WAIT", 3)
-    monkeypatch.setattr(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
-    spans, absorb = [], Reduction.absorb
-    monkeypatch.setattr(Reduction, "absorb", lambda *args: (spans.append(args[1].sequences), absorb(*args)))
-    with simulate(Vocabulary, name="letters", seed=1, service_s=0.002) as sim:
-        sim.serve(Concatenate, name="join", service_s=0.0005)
-        client = sim.client(timeout=60)
-        list(client.map([b"1"] * 40, ["letters.of", "join.both"]))
-        spans.clear()
-        if fault in ("crash", "drain"):
-            sim.at(sim.now + 0.05, lambda: getattr(sim, fault)("join[0]"))
-        if fault:
-            sim.at(sim.now + 0.051, lambda: sim.scale("join", 2))
-        job = client.job([b"%d" % n for n in range(60)], ["letters.of", "join.both"], errors="yield")
-        outcomes = list(client.submit(job))
-    assert [outcome for outcome in outcomes if isinstance(outcome, bytes)] == [
-        b"".join(b"%c%d," % (letter, n) for n in range(60) if n != 13) for letter in b"abc"
-    ]
-    assert tuple(job.ledger) == (60, 59, 1, 0, 0, 0)
-    assert fault or spans == [range(13), range(14, 60)]
-
-
-@pytest.mark.parametrize("service_s", [0.003, 0.06])
-def test_waiting_table_never_delays_queued_batches(service_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reducer is the slower stage, so its thread must never be idle, even after an unusually slow message."""
-    monkeypatch.setattr(fold, "MIN_KEYS_TO_WAIT", 3)
-    monkeypatch.setattr(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
-    times: list[float] = []
-
-    class Timed(Concatenate):
-        def key(self, part):
-            if part.startswith(b"a"):
-                times.append(time.monotonic())
-                time.sleep(service_s + 0.05 * (part == b"a30,"))
-                times.append(time.monotonic())
-            return super().key(part)
-
-    numbers = range(14, 60)
-    with simulate(Vocabulary, name="letters", seed=1, service_s=0.001) as sim:
-        sim.serve(Timed, name="join")
-        results = list(sim.client().map([b"%d" % n for n in numbers], ["letters.of", "join.both"]))
-    assert results == [b"".join(b"%c%d," % (letter, n) for n in numbers) for letter in b"abc"]
-    assert max(start - end for end, start in zip(times[1::2], times[2::2], strict=False)) < 0.005
 
 
 class Uneven(RegisteredServer):

@@ -47,8 +47,6 @@ class Span(int):
     """
 
     count: int
-    earlier = 0
-    """The number of messages before this range that the same partial result covers. It is 0 in every frame."""
 
     def __new__(cls, first: int, count: int) -> Span:
         span = super().__new__(cls, first)
@@ -90,12 +88,9 @@ class PartialResult:
     encoded: bytes | None = None
     """The table, if it has been encoded since the last message was added."""
 
-    def span_from(self, start: int) -> Span:
-        """Return the span without the messages before `start`, which have already been reported as absorbed."""
-        earlier = max(0, start - self.first)
-        span = Span(self.first + earlier, self.count - earlier)
-        span.earlier = earlier
-        return span
+    @property
+    def span(self) -> Span:
+        return Span(self.first, self.count)
 
     def is_new(self, key: Key, key_count: int) -> bool:
         """Return whether `key` was added after the first `key_count` keys."""
@@ -214,10 +209,6 @@ class Folding:
             self._stop = 0
         return errors
 
-    def open_keys(self, sequence: int) -> int:
-        """Return the number of keys in the partial result that would accept this message, if it is the only one."""
-        return len(self._open.values) if len(self.partials) == 1 and sequence == self._next < self._stop else 0
-
     def _start(self, partial: PartialResult) -> None:
         self.partials.append(partial)
         self._open, self._stop = partial, partial.first + MAX_SPAN
@@ -243,12 +234,12 @@ def merge_entries(
     earliest: dict[bytes | str, int] = {}
     targets = list(map(earliest.setdefault, tables.groups(), count()))
     # Failures come first, because the values on both sides of a failed entry are not adjacent.
-    for index in list(compress(count(), has_failed)):
-        target = targets[index]
-        firsts[target] = min(firsts[target], firsts[index])  # failed entries are decoded last, and so out of order
-        if not has_failed[target]:
+    for index in compress(count(), has_failed):
+        if not has_failed[target := targets[index]]:
             values[target], has_failed[target] = values[index], True
-    for target, value in compress(zip(targets, values, strict=True), map(ne, targets, count())):
+    for target, value, first in compress(zip(targets, values, firsts, strict=True), map(ne, targets, count())):
+        if first < firsts[target]:
+            firsts[target] = first
         if has_failed[target]:
             continue
         try:
@@ -317,11 +308,7 @@ def collapse_spans(
     into the partial result of another message.
     """
     kept = [match.start() for match in _NOT_ABSORBED.finditer(bytes(statuses))]
-    return [_with_earlier(sequences[i]) for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
-
-
-def _with_earlier(item: int) -> int:
-    return Span(item - item.earlier, item.count + item.earlier) if isinstance(item, Span) else item
+    return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
 def expand_spans(batch: Batch) -> Batch:

@@ -3,7 +3,7 @@
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
 message with the wrong type, or without a key, fails alone. The whole table is reported only once, as
 the result of the first message that was combined into the table. Consecutive batches of one job share their tables
-if they arrive in time, which leaves fewer tables for the client to merge.
+if they wait together, which leaves fewer tables for the client to merge.
 """
 
 from __future__ import annotations
@@ -43,14 +43,6 @@ from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
-
-MIN_KEYS_TO_WAIT = 128
-WAIT_PER_KEY_NS = 8_000
-MAX_WAIT_NS = 20_000_000
-"""A large table waits for the job's next batch, for about as long as it would take to send and merge the table."""
-
-MAX_TABLE_AGE_NS = 500_000_000
-"""A table of this age does not wait, so that the client has it long before it would resend the messages."""
 
 
 class ReductionSettings(NamedTuple):
@@ -184,18 +176,16 @@ class RunningFold(Invocation, ABC):
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
         return self._context.outcomes.exception_failure(self._name, RefusedResult(reason, kind, text), attempt)
 
-    def _table_columns(
-        self, partials: Sequence[PartialResult], start: int = 0
-    ) -> tuple[list[int], list[Payload], bytearray]:
-        """Return the outcomes of the messages in these partial results, in order, from sequence number `start`. The
-        statuses are bytes, because they will be searched and counted many times.
+    def _table_columns(self, partials: Sequence[PartialResult]) -> tuple[list[int], list[Payload], bytearray]:
+        """Return the outcomes of the messages in these partial results, in order. The statuses are bytes, because they
+        will be searched and counted many times.
         """
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses = bytearray()
         for result in partials:
             table, first = encode_partial(result) if result.encoded is None else result.encoded, len(sequences)
-            span = result.span_from(start)
+            span = result.span
             sequences += span.sequences
             if len(table) > PAYLOAD_CEILING_BYTES:
                 payloads += [self._too_large(len(table), len(result.values))] * span.count
@@ -214,9 +204,6 @@ class _SharedTables:
     folding: Folding | MapFolding
     calls: list[FoldCall]
     """The unreported batches, in order. All are reported when the last has been handled."""
-    report_at: int | None = None
-    """When to stop waiting for another batch, or None if the tables are not waiting."""
-    has_timer: bool = False
 
 
 class FoldCall(RunningFold):
@@ -243,11 +230,7 @@ class FoldCall(RunningFold):
             )
         self._shared = _SharedTables(folding, [self])
         self._first_sequence = effect.batch.sequences[self.order[0]]
-        """The sequence number of the first message that has not been reported."""
         self._last_sequence = effect.batch.sequences[self.order[-1]]
-        # Only a leader's own batches (which have negative ids) from an earlier stage make room without a table.
-        may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
-        self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait and not self.maps else 0
 
     def continue_from(self, previous: FoldCall) -> None:
         """Add this batch to the partial results of the previous batch, if they are still unreported and end where this
@@ -264,8 +247,6 @@ class FoldCall(RunningFold):
         ):
             self._shared = previous._shared
             self._shared.calls.append(self)
-            self._shared.report_at = None
-            self._may_wait_until = min(self._may_wait_until, previous._may_wait_until)
 
     def start(self) -> None:
         self._context.executor.execute(self._name, next, [self._run_each()] * len(self.order), self.done)
@@ -335,47 +316,10 @@ class FoldCall(RunningFold):
         handled.
         """
         self._item_outcomes += outcomes
-        if len(self._item_outcomes) < len(self.order):
+        if len(self._item_outcomes) < len(self.order) or self is not self._shared.calls[-1]:
             return
-        if self is not self._shared.calls[-1]:
-            return
-        host, folding = self._context.host, self._shared.folding
-        keys = folding.open_keys(self._last_sequence + 1) if isinstance(folding, Folding) else 0
-        if keys >= MIN_KEYS_TO_WAIT and host.now() < self._may_wait_until:
-            self._shared.report_at = host.now() + min(keys * WAIT_PER_KEY_NS, MAX_WAIT_NS)
-            self._report_all_but_last()  # this may start the next batch, which ends the wait
-            if not self._shared.has_timer:  # a timer for each batch would wake the event loop's thread twice
-                self._report_when_due()
-        else:
-            self._report_tables()
-
-    def _report_when_due(self) -> None:
-        host, shared = self._context.host, self._shared
-        shared.has_timer = False
-        if shared.report_at is None:
-            return
-        if host.now() < shared.report_at:
-            shared.has_timer = True
-            host.call_at(shared.report_at, self._report_when_due)
-        else:
-            self._report_tables()
-
-    def _report_all_but_last(self) -> None:
-        """Report the messages in the shared table as absorbed, so that they make room for further messages. The last
-        one stays unfinished, and will carry the table unless a later batch takes over.
-        """
-        folds, self._shared.calls = self._shared.calls, [self]
-        for fold in folds:
-            first = max(fold._first_sequence, self._shared.folding.partials[0].first)
-            absorbed = list(range(first, min(fold._last_sequence + 1, self._last_sequence)))
-            if fold is not self or len(self.order) > 1:
-                fold._report(absorbed, [b""] * len(absorbed), bytearray([Status.ABSORBED]) * len(absorbed))
-        self.order, self._item_outcomes, self._first_sequence = self.order[-1:], [None], self._last_sequence
-
-    def _report_tables(self) -> None:
-        """Report the rest of all batches that share this batch's partial results."""
-        folds, self._shared.calls, self._shared.report_at = self._shared.calls, [], None
-        sequences, payloads, statuses = self._table_columns(self._shared.folding.partials, folds[0]._first_sequence)
+        folds, self._shared.calls = self._shared.calls, []
+        sequences, payloads, statuses = self._table_columns(self._shared.folding.partials)
         stop = 0
         for fold in folds:
             start, stop = stop, bisect_right(sequences, fold._last_sequence)
