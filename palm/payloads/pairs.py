@@ -7,7 +7,7 @@ therefore handles the tables like those of any other reduction.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any, get_args
 
@@ -54,7 +54,7 @@ class PairCodec:
         """
         if isinstance(pairs, Mapping):
             pairs = pairs.items()
-        if not isinstance(pairs, Iterable | None):
+        if pairs is not None and not hasattr(pairs, "__iter__"):
             raise BadPair(f"returned {type(pairs).__name__}, but must return or yield (key, value) pairs")
         keys: list[Any] = []
         values: list[Any] = []

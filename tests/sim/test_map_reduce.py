@@ -336,6 +336,38 @@ def test_table_ends_before_it_outgrows_a_message(spans, monkeypatch):
     assert max(spans) == 3
 
 
+def test_message_with_more_keys_than_a_table_holds_fails_alone(monkeypatch):
+    monkeypatch.setattr(map_folding, "MAX_KEYS", 3)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.MAX_KEYS", 3)
+    server = server_for(int, int, lambda n: dict.fromkeys(range(n), 1), int.__add__)
+    results, [error] = run(server, [1, 2, 3, 4, 3], tuple[int, int], instances=1)
+    assert results == [(0, 4), (1, 3), (2, 2)]
+    assert error.sequence == 3 and "send smaller messages" in str(error)
+
+
+def test_cancelling_a_job_skips_the_rest_of_its_spans():
+    with simulate(Sleeper, name="sleeper") as sim:
+        client = sim.client()
+        list(client.map([b"fast"] * 20, "sleeper.add"))
+        results = client.map([b"slow"] * 20, "sleeper.add")
+        sim.run(0.3)
+        results.close()
+        began = sim.now
+        assert list(client.map([b"fast"], "sleeper.add", returns=tuple[bytes, int])) == [(b"fast", 1)]
+        assert sim.now - began < 2
+
+
+def test_reduce_server_cannot_join_a_map_reduce_of_the_same_name():
+    class Plain(palm.ReduceServer):
+        add = Words.add
+
+    with simulate(Words, name="words") as sim:
+        sim.let_servers_start()
+        with pytest.raises(palm.PalmError, match="'words' is a MapReduceServer"):
+            sim.serve(Plain, name="words")
+            sim.run(5)
+
+
 class NoMap(MapReduceServer):
     add = Words.add
 

@@ -150,7 +150,7 @@ class ChildServer:
         hooks = hooks_of(server)
         names = [name for name in config.functions if name not in hooks]
         methods = functions_of(server, names) if names else {}
-        if kind_of(server).reduces:
+        if kind_of(server).reduces and "key" in hooks:
             methods = {name: as_reduce_function(function) for name, function in methods.items()}
             hooks = {**hooks, "key": as_key_function(hooks["key"])}
         all_functions = {**hooks, **methods}

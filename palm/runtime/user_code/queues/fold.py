@@ -187,7 +187,7 @@ class RunningFold(Invocation, ABC):
             table, first = encode_partial(result) if result.encoded is None else result.encoded, len(sequences)
             span = result.span
             sequences += span.sequences
-            if len(table) > PAYLOAD_CEILING_BYTES:
+            if len(table) > PAYLOAD_CEILING_BYTES or len(result.values) > MAX_KEYS:
                 payloads += [self._too_large(len(table), len(result.values))] * span.count
                 statuses += bytes([Status.FAILED]) * span.count
                 continue
