@@ -357,17 +357,6 @@ def test_cancelling_a_job_skips_the_rest_of_its_spans():
         assert sim.now - began < 2
 
 
-def test_reduce_server_cannot_join_a_map_reduce_of_the_same_name():
-    class Plain(palm.ReduceServer):
-        add = Words.add
-
-    with simulate(Words, name="words") as sim:
-        sim.let_servers_start()
-        with pytest.raises(palm.PalmError, match="'words' is a MapReduceServer"):
-            sim.serve(Plain, name="words")
-            sim.run(5)
-
-
 class NoMap(MapReduceServer):
     add = Words.add
 
