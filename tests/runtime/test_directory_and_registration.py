@@ -290,13 +290,21 @@ def test_moved_record_keeps_its_lease() -> None:
     assert record.lease == registration.lease and record.value == encode_instance(ONE)
 
 
-def claim(scene: Scene, number: int, kind: str, logged: list[str]) -> Registration:
+def claim(scene: Scene, number: int, kind: str, logged: list[str], *, maps: bool = False) -> Registration:
     """Return a registration that reserves the server's name for its kind."""
-    instance = instance_of("one", number, kind=kind, host=f"host-{number}", pid=number)
+    instance = instance_of("one", number, kind=kind, maps=maps, host=f"host-{number}", pid=number)
     host = scene.world.host(f"host-{number}")
     registration = Registration(host, instance_key("palm", "one", instance.peer), b"", log=logged.append)
     scene.do(registration.update(encode_instance(instance), claims=("palm", instance)))
     return registration
+
+
+def test_reduction_cannot_share_a_name_with_a_map_reduce() -> None:
+    """Both are published with the same kind, but neither could merge the other's tables."""
+    scene = Scene()
+    scene.do(claim(scene, 1, "ReduceServer", [], maps=True).start())
+    with pytest.raises(NameTaken, match=r"'one' is a MapReduceServer: .* this is a ReduceServer"):
+        scene.do(claim(scene, 2, "ReduceServer", []).start())
 
 
 def test_name_is_free_for_another_kind_once_all_instances_have_left() -> None:

@@ -289,11 +289,11 @@ def test_function_in_a_child_must_return_exactly_one_result() -> None:
     ]
 
 
-def test_call_that_kills_its_child_fails_its_key() -> None:
-    """The key fails after three crashes, whether the call combines messages or partial results."""
+def test_call_that_kills_its_child_fails_its_message_or_its_key() -> None:
+    """After three crashes, the message that causes them is dead-lettered. In a merge, the key fails instead."""
     scene, expected = Scene(JoinsInChild), "3 child processes died while they had this message"
     outcomes = scene.outcomes({0: b"a", 1: b"a die", 2: b"a"})
-    assert f"key b'a': {expected}" in str(outcomes.pop(0)) and outcomes == {1: Status.ABSORBED, 2: Status.ABSORBED}
+    assert outcomes == {0: {b"a": (b"a", 0)}, 1: Status.DEAD_LETTERED, 2: {b"a": (b"a", 2)}}
     tables = encode_table(Table.of([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)]))
     [table] = scene.outcomes({0: tables}, form=PayloadForm.TABLES).values()
     assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {expected}")
