@@ -285,6 +285,8 @@ class Registration:
         can register.
         """
         value, kind = self.value, published_kind(instance).encode()
+        if instance.maps:
+            kind += b" maps"  # its record has the kind of an ordinary reduction
         key = kind_key(cluster, instance.server)
         values = {key: kind, **self.companions, self.key: value}
         puts = [Put(key=name, value=content, lease=lease.id) for name, content in values.items()]
