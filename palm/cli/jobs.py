@@ -87,6 +87,9 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
         counts = (f"{count:,}" for count in (sent, delivered, sent - delivered - job.ledger.in_flight))
         rows.append((job.name, job.state, *counts, format_time(job.updated_at), _route(job)))
     print_table(rows)
+    for job in infos:
+        if job.merging:
+            print_notice("jobs", f"{job.name} is {job.merging}")
 
 
 def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -149,7 +152,7 @@ def _entry(job: JobInfo) -> dict[str, Any]:
         "updated_at": format_time(job.updated_at),
         "ledger": job.ledger._asdict(),
         "error": job.error,
-    }
+    } | ({"merging": job.merging} if job.merging else {})
 
 
 def _outcome_entry(outcome: Outcome) -> dict[str, Any]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
@@ -75,13 +76,26 @@ def run(args: argparse.Namespace) -> int:
         print_notice("job", error)
         return 2
     try:
-        with open_client(args, wait=args.wait) as client:
+        with open_client(args, wait=args.wait) as client, _showing_merges():
             finished = client.run(args.name, source, stages(args.route), into=sinks, headers=dict(args.headers))
         _report(args, finished, prints_results=not sinks)
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
         raise
     return int(finished.ledger.delivered < finished.ledger.sent)
+
+
+@contextmanager
+def _showing_merges() -> Iterator[None]:
+    """Print the progress of the final merge of output files."""
+    logger, handler = logging.getLogger("palm.client.merge"), logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("palm job: %(message)s"))
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 def _options_that_are_set(args: argparse.Namespace, options: tuple[str, ...]) -> dict[str, Any]:

@@ -8,12 +8,22 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import reduce
 from itertools import chain
-from typing import Any, Callable, Sequence
+from operator import attrgetter
+from typing import Any, Callable, Iterable
 from uuid import UUID
 
+import msgspec
 import pyarrow
 
-from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, is_printed_float, typed_value
+from palm.named_jobs.row_values import (
+    as_text,
+    count_decimals,
+    encode_exactly,
+    fits_float,
+    is_printed_float,
+    typed_column,
+    typed_value,
+)
 from palm.payloads.column_types import MIXED, ColumnType, common_type, kind_of, map_members
 
 ArrowType = Any
@@ -39,6 +49,10 @@ _KINDS: dict[type, str] = {
     bool: "bool", int: "int64", float: "double", Decimal: "decimal", str: "string", bytes: "binary", date: "date32",
     time: "time64", datetime: "timestamp", timedelta: "duration", UUID: "uuid", list: "list", dict: "struct",
 }  # fmt: skip
+_NATIVE_CLASSES = {
+    pyarrow.bool_(): bool, pyarrow.int64(): int, pyarrow.float64(): float, pyarrow.string(): str,
+    pyarrow.binary(): bytes, pyarrow.date32(): date,
+}  # fmt: skip
 _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}|-?[1-8]\d{18}")
 _ISO_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}(\d{1,3})(?!\d)")
 
@@ -60,11 +74,9 @@ class ColumnSurvey:
         self._names: set[frozenset[str]] = set()
         """Up to two of the sets of keys that the structs have."""
 
-    def add(self, values: Sequence[Any], column_type: ColumnType) -> None:
+    def add(self, values: list[Any], column_type: ColumnType) -> None:
         """Include JSON values of the given type."""
-        self._add_typed(
-            typed_value(list(values), [column_type]), "json" if column_type == "json[text]" else column_type
-        )
+        self._add_typed(typed_column(values, column_type), "json" if column_type == "json[text]" else column_type)
 
     def field(self, name: str, *, is_final: bool, is_dict: bool = False) -> ArrowField:
         """Return the column's field. Unless `is_final` is set, its type leaves room for the values of later files.
@@ -82,15 +94,16 @@ class ColumnSurvey:
 
     def _add_typed(self, values: list[Any], column_type: ColumnType) -> None:
         self._column_type = column_type = column_type or self._column_type
-        for cls in set(map(type, values)) - {type(None)}:
-            group: list[Any] = [value for value in values if type(value) is cls]
+        classes = set(map(type, values))
+        for cls in classes - {type(None)}:
+            group: list[Any] = values if len(classes) == 1 else [value for value in values if type(value) is cls]
             kind = _KINDS[cls]
             if kind in _NUMBERS:
                 kind = self._add_numbers(kind, group)
             elif kind in ("timestamp", "string") and str(column_type).startswith("timestamp[ns"):
                 kind = self._add_nanoseconds(kind, group)
             elif kind == "timestamp":
-                self._has_zones.update(value.tzinfo is not None for value in group)
+                self._has_zones |= _has_zones(group)
             elif (
                 kind == "time64"
                 and any(value.tzinfo for value in group)
@@ -111,6 +124,9 @@ class ColumnSurvey:
     def _add_numbers(self, kind: str, numbers: list[Any]) -> str:
         if kind == "int64":
             self._largest_integer = max(self._largest_integer, max(numbers), ~min(numbers))
+            numbers = [max(numbers), min(numbers)]
+        elif not (text := msgspec.json.encode(numbers)).translate(None, b'0123456789.,-[]"'):  # no exponent or NaN
+            self._scale = max(self._scale, count_decimals(text))
             numbers = [max(numbers), min(numbers)]
         for number in map(Decimal, set(map(str, numbers))):
             if number.is_finite():
@@ -195,12 +211,28 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> A
             values = typed_value(values, [column_type]) if column_type == "json[text]" else values
             values = [value if value is None else encode_exactly(value).decode() for value in values]
         return pyarrow.array(list(map(as_text, values)), pyarrow.string())
+    values = typed_column(values, column_type)
     try:
-        return pyarrow.array(list(map(_converter(field.type), typed_value(values, [column_type]))), field.type)
+        if not _needs_no_check(values, field.type):
+            values = list(map(_converter(field.type), values))
+        return pyarrow.array(values, field.type)
     except KeyError as error:
         raise ValueError(f"the key {error} is new") from error
     except (TypeError, ArithmeticError) as error:
         raise ValueError(str(error)) from error
+
+
+def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:
+    """Whether all the typed values have the one class that pyarrow stores unchanged in this type, or refuses."""
+    classes = set(map(type, values)) - {type(None)}
+    if pyarrow.types.is_timestamp(arrow_type):
+        is_exact = arrow_type.unit == "us" and classes == {datetime}
+        return is_exact and _has_zones(filter(None, values)) == {bool(arrow_type.tz)}
+    return classes <= {Decimal if pyarrow.types.is_decimal(arrow_type) else _NATIVE_CLASSES.get(arrow_type)}
+
+
+def _has_zones(moments: Iterable[datetime]) -> set[bool]:
+    return set(map(bool, map(attrgetter("tzinfo"), moments)))
 
 
 def is_json_text(field: ArrowField) -> bool:

@@ -13,8 +13,9 @@ from uuid import UUID
 
 import msgspec
 
-from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, typed_value
-from palm.payloads.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
+from palm.named_jobs.row_values import as_text, decode_result, encode_exactly, fits_float, json_value, typed_value
+from palm.payloads.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of, scalars_in
+from palm.payloads.declared import StringForm
 
 _POSTGRES_TYPES = {
     "boolean": "bool", "bigint": "int64", "integer": "int64", "smallint": "int64", "double precision": "double",
@@ -40,6 +41,7 @@ _KINDS: dict[type, str] = {
 }  # fmt: skip
 _NUMBERS = ("int64", "double", "decimal")
 _JSON_KINDS = ("bool", "int64", "double", "string", "json")
+_OWN_ENCODINGS = {"binary[postgres]", "binary[utf8]", "binary[hex]", "duration[postgres]"}
 _TIME = re.compile(
     r"""(?P<clock> \d\d?:\d\d(?::\d\d)? | (?<=\d{8}[T ])\d{4,6} ) (?: \.(?P<fraction>\d+) )?
     (?: \s*[AP]M\b )? (?: \s+\d{4}(?!\S) )? \s* (?: (?:Z|ZULU|(?:Etc/)?(?:UTC|GMT)|BC|AD)\b \s* )?
@@ -101,6 +103,18 @@ def _kind_for(values: Sequence[Any], column_type: ColumnType) -> str:
     return kinds.pop() if len(kinds) == 1 else "string"
 
 
+def in_json_form(raw: Any, value: Any, column_type: ColumnType, sql_type: str) -> tuple[Any, Any]:
+    """Return the `raw` and `value` to convert. If the column stores the cell as JSON, that is the JSON of a file."""
+    is_json_column = sql_type.upper().startswith("JSON")
+    is_nested = isinstance(raw, list | dict) and not sql_type.endswith("[]")
+    has_own_encoding = not scalars_in(column_type).isdisjoint(_OWN_ENCODINGS)
+    if has_own_encoding and (is_json_column or is_nested):
+        raw = value = decode_result(msgspec.json.encode(json_value(value, None)), StringForm.OTHER)
+    if column_type == "json" and sql_type in ("JSON", "JSON TEXT") and raw is not None:  # "1" is not the number
+        raw = value = encode_exactly(raw).decode()
+    return raw, value
+
+
 def for_postgres(raw: Any, value: Any, sql_type: str) -> str | bytes | None:
     """Convert a cell to text, which PostgreSQL then parses as the column's type. `raw` is the cell's JSON value, and
     `value` its typed value. Raises ValueError if PostgreSQL would change the value.
@@ -110,6 +124,9 @@ def for_postgres(raw: Any, value: Any, sql_type: str) -> str | bytes | None:
     if sql_type in ("json", "jsonb"):
         is_json_text = isinstance(raw, str) and isinstance(value, dict | list)
         return raw if isinstance(raw, bytes) or is_json_text else encode_exactly(raw).decode()
+    if isinstance(raw, list) and sql_type in ("json[]", "jsonb[]"):  # a list in it is a value, and not a dimension
+        texts = [None if item is None else encode_exactly(item).decode() for item in raw]
+        return "{" + ",".join(map(_array_item, texts, texts)) + "}"
     if isinstance(value, list) and sql_type.endswith("[]"):
         items = [
             for_postgres(item, typed, sql_type if isinstance(item, list) else sql_type[:-2])

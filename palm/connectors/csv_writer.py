@@ -22,6 +22,9 @@ _FORMULA = re.compile(r"(?![-+]?[\d.,]*\d(?:[eE][-+]?\d+)?\Z)\s*[-+=@]|[\t\r]")
 _MAY_HAVE_FORMULA = re.compile(r"\0['\s]*[-+=@\t\r]")
 _NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
 """Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
+_UNUSUAL_CELL = re.compile(r'"|\0[\s\0\ufeff\x1a]|\s\0')
+_ANY_DELIMITER = re.compile(r"[,;|\t\r\n]")
+"""The two halves of `_NEEDS_QUOTES`. A cell that matches only the second needs nothing but quotes around it."""
 _ORDINARY_BYTES = bytes(set(range(256)).difference(b"[]{,;|\\\n"))
 """The bytes that neither structure a JSON array, nor need quotes or begin an escape if they are in a string."""
 _UNUSUAL_EDGE = re.compile(r'"(?:[-+=@\'"\s\ufeff]|(?<=\s"))')
@@ -33,7 +36,7 @@ decode_rows = msgspec.json.Decoder(float_hook=msgspec.Raw).decode_lines
 
 
 class NewColumn(Exception):
-    """A row has a field that is not in the file's header."""
+    """A row does not fit the columns that were chosen from the first rows of the file."""
 
 
 @lru_cache(maxsize=16)
@@ -134,11 +137,14 @@ class CsvWriter:
         classes = set(map(type, values))
         if classes <= {int, bool, msgspec.Raw, type(None)} and self._delimiter in ",;\t|":
             return msgspec.json.encode(values)[1:-1].replace(b"null", b"").decode().split(",")
-        if classes == {str}:
-            text = "\0" + "\0".join(values) + "\0"
-            is_plain = self._delimiter not in text and not _NEEDS_QUOTES.search(text)
-            if is_plain and (self.formula or not _MAY_HAVE_FORMULA.search(text)):
-                return values
+        if classes <= {str, type(None)}:
+            text = "\0".join(["", *(value for value in values if value is not None), ""])
+            is_harmless = self.formula or not _MAY_HAVE_FORMULA.search(text)
+            if is_harmless and self._delimiter not in text and not _NEEDS_QUOTES.search(text):
+                return [value or "" for value in values]
+            if is_harmless and self._delimiter in ",;\t|" and not _UNUSUAL_CELL.search(text):
+                has_delimiter = _ANY_DELIMITER.search
+                return [f'"{value}"' if value and has_delimiter(value) else value or "" for value in values]
         return list(map(self._format_cell, values))
 
     def _format_cell(self, value: Any) -> str:

@@ -16,11 +16,12 @@ import re
 import zlib
 from contextlib import contextmanager
 from functools import partial
-from typing import Iterator, Sequence
+from typing import Callable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.csv_writer import CsvWriter, NewColumn
 from palm.connectors.locations import Location, error_text, split_compression
+from palm.connectors.merge_progress import MergeProgress
 from palm.connectors.parquet import import_pyarrow
 from palm.connectors.read_options import Format, ReadOptions
 from palm.connectors.readers import format_of
@@ -150,7 +151,11 @@ class FileSink:
         is_appending = has_merged and location.exists(self._target)
         open_existing = partial(location.open_for_reading, self._target) if is_appending else None
         types = self._job.types.result() if self._job.types else None
-        self._write_file(f"{scratch}/{last}.merged", self._target, parts, types, open_existing)
+        progress = MergeProgress(self._job, location.url, parts)
+        self._write_file(
+            f"{scratch}/{last}.merged", self._target, progress.parts, types, open_existing, progress.restart
+        )
+        progress.finish()
         self._record_merge(merged, last)
         location.rename(f"{scratch}/{last}.merged", self._target)
 
@@ -161,6 +166,7 @@ class FileSink:
         parts: Sequence[Opener],
         types: ColumnType,
         open_existing: Opener | None = None,
+        on_restart: Callable[[], None] = lambda: None,
     ) -> None:
         has_warned = bool(self._csv.formula)
         write = partial(
@@ -177,6 +183,7 @@ class FileSink:
             with open_file() as file:
                 write(file, may_restart=True)
         except NewColumn:
+            on_restart()
             with open_file() as file:
                 write(file)
         if self._csv.formula and not has_warned:

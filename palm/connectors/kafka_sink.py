@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import zlib
 from functools import partial
-from typing import Any
+from hashlib import blake2b
+from operator import itemgetter
+from typing import Any, Sequence
 
 import msgspec
 
 from palm.connectors.kafka_topic import Topic, library, log
 from palm.connectors.row_order import RowOrder
+from palm.connectors.writers import foreign_columns
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output
-from palm.named_jobs.records import id_prefix, load_identified_results
-from palm.named_jobs.row_values import as_text, decode_result
+from palm.named_jobs.job_types import ROW_ORDER_STAGE
+from palm.named_jobs.records import id_prefix, load_identified_results, pack
+from palm.named_jobs.row_values import as_text, decode_result, recode_row
+from palm.named_jobs.streams.tables import StateKey, StateTable
+from palm.payloads import marks
+from palm.payloads.column_types import ColumnType, kind_of, map_members, map_of
 from palm.payloads.declared import StringForm
 
 ID_HEADER = "palm-id"
@@ -37,6 +45,9 @@ class OutgoingRecord(msgspec.Struct, array_like=True):
         return len(self.value or b"") + len(self.key or b"") + headers_bytes + _RECORD_OVERHEAD_BYTES
 
 
+_decode_newest = msgspec.msgpack.Decoder(tuple[int, OutgoingRecord]).decode
+
+
 class KafkaSink:
     """The implementation of `Kafka` as a sink."""
 
@@ -50,11 +61,13 @@ class KafkaSink:
         # "murmur2_random" puts a key in the same partition as Java producers do.
         defaults = {"enable.idempotence": True, "partitioner": "murmur2_random", "message.timeout.ms": 60_000}
         self._producer = library().Producer(defaults | topic.producer_config | {"message.max.bytes": self._limit_bytes})
+        self._recoded: dict[str, tuple[ColumnType, ColumnType]] = {}
         self._written: set[str] = set()
         """The results that reached the topic although their output was rejected. The job sends them again."""
 
     def write(self, output: Output) -> None:
         """Send the results to the topic, and wait until the brokers have acknowledged them."""
+        self._recoded = {name: (one, _with_marked_bytes(one)) for name, one in foreign_columns(output.types).items()}
         records = {id: self._record_of(id, payload, output.form) for id, payload in output}
         for record in records.values():
             if record.size_bytes > self._limit_bytes:
@@ -70,8 +83,12 @@ class KafkaSink:
             elif id is not None:
                 self._written.add(id)
 
-        order = RowOrder(self._job, f"{self._topic.name}/{self._topic.partition}/{self._key_field}")
-        ids, repeats = self._arrange(order, records, output)
+        name = f"{self._topic.name}/{self._topic.partition}/{self._key_field}"
+        order = _NewestRecords(self._job, name) if output.ranks else RowOrder(self._job, name)
+        if isinstance(order, RowOrder):
+            ids, repeats = self._arrange(order, records, output)
+        else:
+            ids, repeats = order.arrange(records, output.ranks)
         for id in ids:
             if id not in self._written:
                 self._produce(records[id], partial(on_delivery, id))
@@ -82,8 +99,8 @@ class KafkaSink:
             if error.code() in (error.MSG_SIZE_TOO_LARGE, error.INVALID_RECORD, error.INVALID_TIMESTAMP):
                 raise ResultRejected(f"the topic {self._topic.name!r} rejected the result: {error.str()}")
             raise library().KafkaException(error)
-        self._written -= records.keys()
         order.save(None)  # if the process dies first, the job repeats this output before it writes another
+        self._written -= records.keys()
 
     def _arrange(
         self, order: RowOrder, records: dict[str, OutgoingRecord], output: Output
@@ -136,7 +153,9 @@ class KafkaSink:
             except msgspec.DecodeError as error:
                 raise ResultRejected(f"the result only begins like a result of Kafka.record: {error}") from error
         else:
-            record = OutgoingRecord(payload, id.encode() if self._key_field is None else self._key_in(payload, form))
+            value = _in_json_form(payload, self._recoded)
+            key = id.encode() if self._key_field is None else self._key_in(value, form)
+            record = OutgoingRecord(value, key)
         record.headers = [*(header for header in record.headers if header[0] != ID_HEADER), (ID_HEADER, id.encode())]
         return record
 
@@ -159,3 +178,59 @@ class KafkaSink:
         except BufferError:
             self._producer.flush()
             produce(**options)
+
+
+def _in_json_form(payload: bytes, columns: dict[str, tuple[ColumnType, ColumnType]]) -> bytes:
+    """Give a result the JSON that it has in a file. Its marks stay, because another job may read the topic."""
+    recoded = recode_row(payload, columns) if columns else payload
+    if recoded is payload or marks.TAB not in payload:
+        return recoded
+    row, values = marks.parse_marked(payload), marks.parse_marked(recoded)
+    return marks.write_marked({name: values[name] if name in columns else value for name, value in row.items()})
+
+
+def _with_marked_bytes(column_type: ColumnType) -> ColumnType:
+    """Return the target for which `recode_row` marks bytes as base64. pydantic would otherwise take them for text."""
+    if isinstance(column_type, dict):
+        return {name: _with_marked_bytes(member) for name, member in column_type.items()}
+    if isinstance(column_type, list):
+        return [_with_marked_bytes(column_type[0])]
+    if members := map_members(column_type):
+        return map_of(members[0], _with_marked_bytes(members[1]))
+    return "binary[utf8]" if kind_of(column_type) == "binary" else None
+
+
+class _NewestRecords:
+    """Does for a stream what `RowOrder` does for other jobs. The journal cannot find a stream's results by their rank,
+    so this class stores the newest record of each key itself.
+    """
+
+    def __init__(self, job: JobContext, sink: str) -> None:
+        self._journal = job.journal
+        self._states = StateTable(job.id, ROW_ORDER_STAGE)
+        self._sink = zlib.crc32(ascii(("newest", sink)).encode())
+        self._newest: dict[StateKey, tuple[int, OutgoingRecord]] = {}
+
+    def arrange(
+        self, records: dict[str, OutgoingRecord], ranks: Sequence[int]
+    ) -> tuple[list[str], list[OutgoingRecord]]:
+        """Return the ids of the records in order, and the newer records to write again after them."""
+        keys = {
+            id: (self._sink, blake2b(record.key, digest_size=16).digest())
+            for id, record in records.items()
+            if record.key is not None and record.key != id.encode()
+        }
+        with self._journal.transaction(read_only=True) as tx:
+            stored = self._states.load(tx, set(keys.values()))
+        newer = {key: _decode_newest(value) for key, value in stored.items() if value}
+        ranked = sorted(zip(ranks, records, strict=True), key=itemgetter(0))
+        for rank, id in ranked:
+            if id in keys and (keys[id] not in newer or newer[keys[id]][0] <= rank):
+                newer.pop(keys[id], None)
+                self._newest[keys[id]] = rank, records[id]
+        return [id for _, id in ranked], [record for _, record in newer.values()]
+
+    def save(self, tx: None) -> None:
+        if self._newest:
+            with self._journal.transaction() as open_tx:
+                self._states.save(open_tx, [(*key, pack(newest)) for key, newest in self._newest.items()])

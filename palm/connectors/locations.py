@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
+from palm.connectors.zstd_reader import ZstdReader
 from palm.errors import BadRequest
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
@@ -260,6 +261,8 @@ class Location:
             if compression == "zip":
                 archive, member = _single_file_archive(file, name)
                 file = stack.enter_context(archive.open(member))
+            elif compression == "zstd" and _codec(compression).__name__ == "zstandard_file":
+                file = stack.enter_context(io.BufferedReader(ZstdReader(file)))
             elif compression:
                 file = stack.enter_context(_codec(compression)(file, mode="rb"))
             yield file

@@ -44,11 +44,15 @@ def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[s
 
 def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
     """Raises ResultRejected if the schema cannot hold a value unchanged."""
+    write_tables(file, schema, (table_of(schema, rows, types) for rows, types in batches))
+
+
+def write_tables(file: BinaryIO, schema: Schema, tables: Iterable[Any]) -> None:
     with pyarrow.parquet.ParquetWriter(file, schema) as writer:
         group, size = [], 0
-        for rows, types in batches:
-            group.append(_table(schema, rows, types))
-            size += group[-1].nbytes
+        for table in tables:
+            group.append(table)
+            size += table.nbytes
             if size >= _ROW_GROUP_BYTES or sum(map(len, group)) >= _ROW_GROUP_ROWS:
                 writer.write_table(pyarrow.concat_tables(group))
                 group, size = [], 0
@@ -156,7 +160,7 @@ def _has_gained_zone(before: Schema, after: Schema) -> bool:
     )
 
 
-def _table(schema: Schema, rows: Rows, types: ColumnType) -> Any:
+def table_of(schema: Schema, rows: Rows, types: ColumnType) -> Any:
     arrays = []
     for field in schema:
         try:

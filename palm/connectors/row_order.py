@@ -5,13 +5,14 @@ from __future__ import annotations
 import zlib
 from contextlib import nullcontext
 from hashlib import blake2b
+from itertools import chain
 from operator import itemgetter
 from typing import Any, Sequence
 
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import ROW_ORDER_STAGE
 from palm.named_jobs.records import pack, unpack
-from palm.named_jobs.streams.tables import StateTable
+from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.ports.journal import Transaction
 
 Cells = dict[str, Any]
@@ -22,34 +23,63 @@ class RowOrder:
 
     Results arrive in any order, and a retried message can arrive days later. For each key, the journal therefore
     records which message has last set each column. The methods take the journal's transaction if one is open.
+
+    A database may take several spellings for one key, such as `Ann` and `ann`, or `1.0` and `1`. What they have in
+    common is the spelling that the table has stored, so a row is recorded under that one as well as under its own.
     """
 
     def __init__(self, job: JobContext, sink: str) -> None:
-        self._journal = job.journal
+        self._job = job
         self._states = StateTable(job.id, ROW_ORDER_STAGE)
         self._sink = zlib.crc32(ascii(sink).encode())
-        self._sequences: dict[tuple[int, bytes], dict[str, int]] = {}
+        self._latest: dict[StateKey, dict[str, int]] = {}
+        self._writes: list[tuple[int, list[str], set[StateKey]]] = []
+        """For each row, its sequence number, the columns that it sets, and the spellings of its key."""
 
     def arrange(
-        self, tx: Transaction | None, rows: list[Cells], sequences: Sequence[int], key: list[str]
+        self,
+        tx: Transaction | None,
+        rows: list[Cells],
+        sequences: Sequence[int],
+        key: list[str],
+        stored_keys: dict[int, Any] | None = None,
     ) -> list[tuple[Cells, dict[str, int]]]:
         """Return the rows in source order, each with the columns that a later message has already set, and that
-        message's sequence number.
+        message's sequence number. `stored_keys` is as for `add_spellings`.
         """
-        keys = [(self._sink, blake2b(ascii(itemgetter(*key)(row)).encode(), digest_size=16).digest()) for row in rows]
-        with nullcontext(tx) if tx else self._journal.transaction(read_only=True) as open_tx:
-            stored = self._states.load(open_tx, set(keys))
-        self._sequences = {state_key: unpack(value) for state_key, value in stored.items() if value}
+        self._writes = [
+            (sequence, [name for name in row if name not in key], {self._state_key(itemgetter(*key)(row))})
+            for sequence, row in zip(sequences, rows, strict=True)
+        ]
+        self.add_spellings(stored_keys or {})
+        with nullcontext(tx) if tx else self._job.journal.transaction(read_only=True) as open_tx:
+            stored = self._states.load(open_tx, set(chain.from_iterable(keys for _, _, keys in self._writes)))
+        self._latest = {state_key: unpack(value) for state_key, value in stored.items() if value}
         arranged = []
-        for sequence, state_key, row in sorted(zip(sequences, keys, rows, strict=True), key=itemgetter(0)):
-            latest = self._sequences.setdefault(state_key, {})
-            kept = {name: latest[name] for name in row if latest.get(name, sequence) > sequence}
-            latest.update((name, sequence) for name in row if name not in kept and name not in key)
-            arranged.append((row, kept))
+        for index in sorted(range(len(rows)), key=sequences.__getitem__):
+            sequence, names, state_keys = self._writes[index]
+            kept: dict[str, int] = {}
+            for latest in filter(None, map(self._latest.get, state_keys)):
+                kept |= {name: latest[name] for name in names if latest.get(name, sequence) > sequence}
+            arranged.append((rows[index], kept))
         return arranged
+
+    def add_spellings(self, stored_keys: dict[int, Any]) -> None:
+        """Take note of the keys as the table has stored them, by the index of the row that was given to `arrange`."""
+        for index, stored_key in stored_keys.items():
+            self._writes[index][2].add(self._state_key(stored_key))
 
     def save(self, tx: Transaction | None) -> None:
         """Record that the arranged rows have been written."""
-        if self._sequences:
-            with nullcontext(tx) if tx else self._journal.transaction() as open_tx:
-                self._states.save(open_tx, [(*key, pack(latest)) for key, latest in self._sequences.items()])
+        for sequence, names, state_keys in self._writes:
+            for state_key in state_keys:
+                latest = self._latest.setdefault(state_key, {})
+                latest |= {name: sequence for name in names if latest.get(name, sequence) <= sequence}
+        if self._latest:
+            with nullcontext(tx) if tx else self._job.journal.transaction() as open_tx:
+                if self._job.check_owner is not None:  # the next owner may have recorded later writes
+                    self._job.check_owner(open_tx)
+                self._states.save(open_tx, [(*key, pack(latest)) for key, latest in self._latest.items()])
+
+    def _state_key(self, key: Any) -> StateKey:
+        return self._sink, blake2b(ascii(key).encode(), digest_size=16).digest()

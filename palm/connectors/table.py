@@ -9,12 +9,15 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Iterator, NamedTuple, Sequence
 
-from palm.connectors.column_mapping import for_postgres, for_sqlite, postgres_type_for, sqlite_type_for
-from palm.connectors.row_order import RowOrder
+from palm.connectors.column_mapping import for_postgres, for_sqlite, in_json_form, postgres_type_for, sqlite_type_for
+from palm.connectors.row_order import Cells, RowOrder
 from palm.connectors.sql import UserDatabase, column_names, database_error_text, name_problem, quoted
+from palm.connectors.stored_keys import StoredKeys
+from palm.connectors.writers import foreign_columns
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
+from palm.named_jobs.shared_state import CommitsLost
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect, Journal, Row, Transaction
@@ -147,15 +150,21 @@ class Table(Connector):
 
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
-        assert self._database is not None, "write_in writes to the journal's database"
+        assert self._database is not None and self._job is not None, "write_in writes to the journal's database"
         with self._translating_errors(), self._database.transaction() as tx:
             order = self._insert(tx, output, journal_tx=None)
+            # The rows are locked now, so a process that takes the job over after this check writes after this one.
+            if self._job.check_owner is not None:
+                with self._job.journal.transaction(read_only=True) as journal_tx:
+                    self._job.check_owner(journal_tx)
         order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
         try:
             yield
+        except CommitsLost:
+            raise
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
@@ -181,14 +190,24 @@ class Table(Connector):
             for id, raw_row, row in zip(output.ids, raw_rows, rows, strict=True):
                 raw_row[ID_COLUMN] = row[ID_COLUMN] = id if self._job.token in id else f"{self._job.token}:{id}"
         key = self._upsert_key(columns, rows) if may_repeat or self._key else []
-        cells = self._cells(raw_rows, rows, columns, key)
-        if key and key != [ID_COLUMN] and output.sequences:
-            updates = order.arrange(journal_tx, cells, output.sequences, key)
-        else:
-            updates = [(row, {}) for row in cells]
+        cells = self._cells(raw_rows, rows, columns, key, output.types)
+        sequences = output.ranks or output.sequences
+        if key in ([], [ID_COLUMN]) or not sequences:
+            self._write_updates(tx, [(row, {}) for row in cells], key, columns)
+            return order
+        key_types = {name: columns[name].type for name in key}
+        stored_keys = StoredKeys(tx, self._dialect, self._name, self._sql_name, key_types)
+        existing = stored_keys.find(dict(enumerate(cells)))
+        self._write_updates(tx, order.arrange(journal_tx, cells, sequences, key, existing), key, columns)
+        order.add_spellings(stored_keys.find({index: row for index, row in enumerate(cells) if index not in existing}))
+        return order
+
+    def _write_updates(
+        self, tx: Transaction, updates: list[tuple[Cells, dict[str, int]]], key: list[str], columns: dict[str, _Column]
+    ) -> None:
+        """Write rows in order, each with the columns that an update leaves unchanged."""
         for (names, kept), group in groupby(updates, key=lambda update: (tuple(update[0]), tuple(update[1]))):
             self._write_rows(tx, [row for row, _ in group], names, kept, key, columns)
-        return order
 
     def _write_rows(
         self,
@@ -240,18 +259,27 @@ class Table(Connector):
             upsert.run(tx, row)
 
     def _cells(
-        self, raw_rows: list[dict[str, Any]], rows: list[dict[str, Any]], columns: dict[str, _Column], key: list[str]
+        self,
+        raw_rows: list[dict[str, Any]],
+        rows: list[dict[str, Any]],
+        columns: dict[str, _Column],
+        key: list[str],
+        types: ColumnType,
     ) -> list[dict[str, Any]]:
         """Convert each row to the parameters of its statement, by column name."""
         convert = for_sqlite if self._dialect == "sqlite" else for_postgres
         targets = {field: self._column(field, columns) for field in {field for row in rows for field in row}}
+        hints = types if isinstance(types, dict) else {}
+        special = foreign_columns(types).keys() | {name for name in hints if hints[name] == "json"}
         converted = []
         for raw_row, row in zip(raw_rows, rows, strict=True):
             cells = {}
             for field, raw in raw_row.items():
-                column = targets[field]
+                column, value = targets[field], row[field]
+                if field in special:
+                    raw, value = in_json_form(raw, value, hints[field], column.type)
                 try:
-                    cells[column.name] = convert(raw, row[field], column.type)
+                    cells[column.name] = convert(raw, value, column.type)
                 except (ValueError, ArithmeticError):
                     raise ResultRejected(
                         f"the column {column.name!r} {column.type} of the table {self._name!r} cannot hold "

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
+from contextlib import suppress
 from itertools import chain, islice
-from typing import BinaryIO, Callable, Container, ContextManager, Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, Callable, Container, ContextManager, Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -23,6 +24,8 @@ Opener = Callable[[], ContextManager[BinaryIO]]
 
 _BATCH_BYTES = 1 << 17
 """The size of the lines that are decoded together. Their objects should fit in the processor's cache."""
+_SAMPLE_BATCHES = 8
+"""The number of batches from which the schema of a Parquet file is guessed."""
 _FOREIGN_ENCODINGS = {
     "binary[postgres]",
     "binary[utf8]",
@@ -31,7 +34,7 @@ _FOREIGN_ENCODINGS = {
     "bool[int]",
     "json[text]",
 }
-"""The types that are rewritten, so that a file has the same encoding whatever the job's source and function."""
+"""The types that are rewritten, so that every sink has the same JSON whatever the job's source and function."""
 
 _decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
 
@@ -46,14 +49,20 @@ def encode_lines(output: Output, format: Format) -> bytes:
         b"".join(payloads).decode()
     except (ValueError, RecursionError):
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
-    types = output.types if isinstance(output.types, dict) and format != "parquet" else {}
-    if foreign := {name: (one, None) for name, one in types.items() if scalars_in(one) & _FOREIGN_ENCODINGS}:
-        payloads = [recode_row(payload, foreign) for payload in payloads]
+    if format != "parquet" and (foreign := foreign_columns(output.types)):
+        columns = {name: (one, None) for name, one in foreign.items()}
+        payloads = [recode_row(payload, columns) for payload in payloads]
     lines = b"\n".join([*payloads, b""])
     if b"\r" in lines or b"\t" in lines or lines.count(b"\n") > len(payloads):
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
         return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
     return lines
+
+
+def foreign_columns(types: ColumnType) -> dict[str, ColumnType]:
+    """Return the columns that the source or a function encodes in its own way, and that sinks must rewrite."""
+    columns = types.items() if isinstance(types, dict) else ()
+    return {name: one for name, one in columns if scalars_in(one) & _FOREIGN_ENCODINGS}
 
 
 def _as_json(payload: bytes, form: StringForm, format: Format) -> bytes:
@@ -81,20 +90,11 @@ def write_file(
     `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
     files get a column for every field that occurs in any record. `dicts` are the fields with the hint `dict`.
 
-    With `may_restart`, a CSV file is written in one pass, with the columns of its first rows. If a later row has
-    another field, NewColumn is raised, and the caller must discard the file.
+    With `may_restart`, the file is written in one pass, with the columns and types of its first rows. If a later row
+    may not fit them, NewColumn is raised, and the caller must discard the file.
     """
-
-    def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
-        if open_existing is not None:
-            with open_existing() as existing:
-                yield from read_parquet(existing, types)
-        yield from typed_batches(parts, types)
-
     if format == "parquet":
-        from palm.connectors.parquet_writer import choose_schema, write_parquet  # imports pyarrow
-
-        write_parquet(file, choose_schema(parquet_batches(), dicts=dicts), parquet_batches())
+        _write_parquet(file, parts, types, open_existing, may_restart, dicts)
     elif format != "csv":
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
@@ -109,6 +109,38 @@ def write_file(
             file.write(csv.format_lines(names, batch))
     elif may_restart:
         raise NewColumn
+
+
+def _write_parquet(
+    file: BinaryIO,
+    parts: Sequence[Opener],
+    types: ColumnType,
+    open_existing: Opener | None,
+    may_restart: bool,
+    dicts: Container[str],
+) -> None:
+    from palm.connectors.arrow_lines import parse_lines  # imports pyarrow
+    from palm.connectors.parquet_writer import choose_schema, table_of, write_tables
+
+    def existing_batches() -> Iterator[tuple[Rows, ColumnType]]:
+        if open_existing is not None:
+            with open_existing() as existing:
+                yield from read_parquet(existing, types)
+
+    def tables() -> Iterator[Any]:
+        for rows, existing_types in existing_batches():
+            yield table_of(schema, rows, existing_types)
+        for number, lines in enumerate(_batches_of_lines(parts)):
+            if (table := parse_lines(lines, schema, types)) is not None:
+                yield table
+            elif may_restart and number >= _SAMPLE_BATCHES:
+                raise NewColumn
+            else:
+                yield table_of(schema, _decode_rows(lines, types), types)
+
+    surveyed = islice(typed_batches(parts, types), _SAMPLE_BATCHES if may_restart else None)
+    schema = choose_schema(chain(existing_batches(), surveyed), dicts=dicts)
+    write_tables(file, schema, tables())
 
 
 def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterable[bytes]) -> list[str]:
@@ -129,7 +161,17 @@ def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterabl
 def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
     """Yield the rows of parts in batches, each with its column types."""
     for lines in _batches_of_lines(parts):
-        yield decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER, [types]), types
+        yield _decode_rows(lines, types), types
+
+
+def _decode_rows(lines: bytes, types: ColumnType) -> Any:
+    """Like `decode_result`, which looks at each fraction in Python if any number is long or ends in a zero."""
+    array = b"[%b]" % lines.rstrip().replace(b"\n", b",")
+    with suppress(ValueError, RecursionError):
+        rows = msgspec.json.decode(array)
+        if msgspec.json.encode(rows) == array:  # so no digit is lost
+            return rows
+    return decode_result(array, StringForm.OTHER, [types])
 
 
 def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:

@@ -19,6 +19,7 @@ from palm.named_jobs.connector import Connector, Output
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.outbox import output_id, write_isolating_rejections
 from palm.named_jobs.progress import Ending, Progress
+from palm.named_jobs.ranks import Ranks
 from palm.named_jobs.records import (
     BYTES,
     Chunk,
@@ -385,8 +386,16 @@ class Commit:
             ids += select_ids(shared.open_chunks[start].ids, start, self._sequences[part])
         ids += map(itemgetter(0), self._emitted)
         sequences = chain(self._retried, self._sequences, repeat(None))
-        messages = list(map(MessageResults, sequences, ids, self._all_endings()))
-        return messages if self._has_single_results else [one for one in messages if results_of(one.results)]
+        ranks = dict[int | str, Ranks]()
+        for progress in self._progress:
+            ranks.update(progress.ranks)
+        names = chain(self._retried, self._sequences, map(itemgetter(0), self._emitted))
+        messages = list(map(MessageResults, sequences, ids, self._all_endings(), map(ranks.get, names)))
+        if not self._has_single_results:
+            messages = [one for one in messages if results_of(one.results)]
+        if ranks and (self._retried or self._emitted):  # the results of a partly failed message belong among the others
+            messages.sort(key=MessageResults.all_ranks)
+        return messages
 
 
 def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:

@@ -116,6 +116,8 @@ class Output:
         types: Internal: the column types of the results.
         sequences: Internal: the position in the source of each result's message. It is empty if the results already
             have the order in which they must be applied.
+        ranks: Internal: for a stream, the order in which the results must be applied. It is empty while they always
+            arrive in that order.
     """
 
     id: str
@@ -124,6 +126,7 @@ class Output:
     form: StringForm = StringForm.OTHER
     types: ColumnType = None
     sequences: Sequence[int] = ()
+    ranks: Sequence[int] = ()
 
     def __iter__(self) -> Iterator[tuple[str, bytes]]:
         return zip(self.ids, self.payloads, strict=True)
@@ -144,6 +147,7 @@ class JobContext(NamedTuple):
         types: Internal: the job's column types. A source reads and adds to them.
         sinks: Internal: the job's sinks, so that a source can check that none of them overwrites it.
         id: Internal: the job's key in the journal's tables.
+        check_owner: Internal: takes a transaction of the journal, and raises if another process has taken the job over.
     """
 
     name: str
@@ -153,6 +157,7 @@ class JobContext(NamedTuple):
     types: JobTypes | None = None
     sinks: Sequence[Sink] = ()
     id: int = 0
+    check_owner: Callable[[Transaction], None] | None = None
 
 
 class Connector:

@@ -1,24 +1,16 @@
-"""Wraps sequences and other iterables as sources for named jobs, and validates user-defined sources and sinks."""
+"""Turns the argument `source` of a named job into a `Source`, and validates user-defined sources and sinks."""
 
 from __future__ import annotations
 
 import inspect
-import time
-import zlib
 from hashlib import blake2b
-from itertools import islice
 from typing import Any, Iterable, Sequence
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
-from palm.errors import JobChanged
 from palm.named_jobs.connector import Batch, Connector, Sink, Source
+from palm.named_jobs.iterator_source import BATCH_BYTES, BATCH_RECORDS, IterableSource
 from palm.named_jobs.records import encode_payloads, escape_for_storage, pack
 from palm.payloads.marks import remove_marks
-
-BATCH_RECORDS = 2048
-BATCH_BYTES = 1 << 20
-BATCH_WAIT_S = 0.02
-"""How long the job collects records from a slow iterator before it commits the collected records to the journal."""
 
 MAX_HASHED_RECORDS = 100_000
 MAX_HASHED_LAZY_RECORDS = 1000
@@ -111,62 +103,6 @@ class SequenceSource(Connector):
         if self._is_builtin:
             return self._items[start:stop:step]
         return [self._items[index] for index in range(start, min(stop, len(self._items)), step)]
-
-
-class IterableSource(Connector):
-    """A source for an iterable that can only be read from the beginning, such as a generator.
-
-    The source's position consists of the number of items read so far and a checksum of those items.
-    """
-
-    def __init__(self, items: Iterable[Any]) -> None:
-        self._items = items
-        self._count = self._checksum = 0
-        self._error: Exception | None = None
-        self._has_ended = False
-
-    def describe(self) -> str:
-        return "an iterator"
-
-    def skip_to(self, position: list[int] | None, is_end: bool) -> None:
-        """Start iterating, and skip the items that earlier runs have read. Raises JobChanged if the skipped items
-        differ from the items that the earlier runs read.
-        """
-        count, checksum = position or (0, 0)
-        if is_end and self._has_ended:
-            return
-        self._iterator = iter(self._items)
-        for item in islice(self._iterator, count + is_end):
-            self._add(item)
-        if (self._count, self._checksum) != (count, checksum):
-            raise JobChanged(f"the first {count} items of the iterator differ from those that the job already read")
-        self._has_ended = is_end
-
-    def read(self, position: list[int] | None) -> Batch | None:
-        if self._error is not None:
-            raise self._error
-        items, size, deadline = [], 0, time.monotonic() + BATCH_WAIT_S
-        try:
-            for item in islice(self._iterator, BATCH_RECORDS):
-                items.append(item)
-                size += self._add(item)
-                if size >= BATCH_BYTES or time.monotonic() >= deadline:
-                    break
-        except Exception as error:  # raised by the next call, so that the earlier items are not lost
-            self._error = error
-        self._has_ended = not items and self._error is None
-        return None if self._has_ended else Batch(items, [self._count, self._checksum])
-
-    def ack(self, position: list[int]) -> None:
-        """Do nothing. An iterable needs no acknowledgement, because a restarted job iterates over it from the
-        beginning.
-        """
-
-    def _add(self, item: Any) -> int:
-        payload = item if type(item) is bytes else _encoded([item])[0]
-        self._count += 1
-        self._checksum = zlib.crc32(payload, self._checksum + len(payload) & 0xFFFFFFFF)
-        return len(payload)
 
 
 def _encoded(items: Sequence[Any]) -> list[bytes]:

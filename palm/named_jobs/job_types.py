@@ -35,7 +35,7 @@ from palm.payloads.column_types import (
 from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
-SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE = -100, -101, -102
+SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """
@@ -175,7 +175,8 @@ class JobTypes:
         has a value which the function cannot receive.
         """
         if not set(map(type, values)) <= {bytes, Unreadable}:
-            with suppress(RecursionError):  # a value that contains itself has already failed
+            # A value that contains itself has already failed, and a generator may be changing one that it has yielded.
+            with suppress(RuntimeError):
                 records = [one for one in values if not isinstance(one, bytes | Unreadable)] if self._has_sinks else []
                 self.add_source(type_of_values(records))
             return {}

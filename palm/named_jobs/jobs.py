@@ -17,6 +17,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
+from palm.named_jobs.job_types import MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
@@ -30,6 +31,7 @@ commit, the job also checks whether a user has requested a retry, and whether an
 
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
+    f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {MERGE_STAGE} LIMIT 1), "
     "sent, delivered, failed, expired, dead_lettered"
 )
 
@@ -52,6 +54,7 @@ class JobInfo:
         token: Internal: random characters that distinguish the job from earlier jobs with the same name.
         form: Internal: whether string results are encoded as plain text or as JSON.
         ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
+        merging: How far a running job is with merging its output files, as in `"merging /out/a.csv: 40%"`, or `""`.
     """
 
     name: str
@@ -66,6 +69,7 @@ class JobInfo:
     token: str
     form: StringForm
     ledger: Ledger
+    merging: str = ""
 
     @property
     def prefix(self) -> str:
@@ -294,13 +298,14 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 
 
 def _info_of(row: Row, now: float) -> JobInfo:
-    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, sent, *ended = row
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, sent, *ended = row
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)
+    merging = merging.decode() if merging and state == "running" else ""
     return JobInfo(
-        name, state, route, source, sinks, error, created_at, updated_at, id, token, StringForm(form), ledger
+        name, state, route, source, sinks, error, created_at, updated_at, id, token, StringForm(form), ledger, merging
     )
 
 

@@ -15,7 +15,7 @@ from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import pack_error, result_ids, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
-from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.shared_state import START_RETRY_S, SharedState
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
 
@@ -38,6 +38,7 @@ def write_isolating_rejections(
         write(_output_of(id, messages, form, shared))
         return []
     except ResultRejected as error:
+        shared.has_set_aside = shared.is_stateful  # before any newer result is written
         if len(messages) == 1:
             error.sequence = messages[0].sequence
             if error.sequence is None:  # no ledger counts such a result
@@ -60,7 +61,10 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, sh
         sequences = [sequence for sequence, group in zip(sequences, groups, strict=True) for _ in group]
         payloads = list(chain.from_iterable(groups))
     is_ordered = shared.is_stateful or None in sequences
-    return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences)
+    ranks = [rank for message in messages for rank in message.all_ranks()] if shared.has_set_aside else []
+    if len(ranks) < len(payloads):  # an earlier release has queued the results
+        ranks = []
+    return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences, ranks)
 
 
 def output_id(commit: int) -> str:
@@ -85,13 +89,13 @@ class OutboxWriter:
     def run(self, context: JobContext) -> None:
         shared, sink = self._shared, self._sink
         if isinstance(sink, Connector):
-            sink.open(context)
+            shared.retry(partial(sink.open, context), START_RETRY_S)
         try:
             shared.mark_opened()
             shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
             self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
             if isinstance(sink, Connector):
-                sink.finish()
+                shared.retry(sink.finish)
         finally:
             if isinstance(sink, Connector):
                 sink.close()
@@ -126,7 +130,7 @@ class OutboxWriter:
 
     def _write_output(self, output: Output) -> None:
         try:
-            self._sink.write(output)
+            self._shared.retry(partial(self._sink.write, output))
         except ResultRejected as error:
             raise ResultRejected(f"{description_of(self._sink)} rejected a result: {error}") from error
 

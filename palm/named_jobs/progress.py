@@ -54,6 +54,8 @@ class Progress(NamedTuple):
         write: A callback that saves additional state, such as that of a stream. The callback runs on another thread,
             and runs again if the transaction is retried. Any table that the callback writes must reference `palm_jobs
             (id)` with `ON DELETE CASCADE`, so that deleting the job deletes the state.
+        ranks: In a stream, the ranks of the results (see `palm.named_jobs.ranks`). The key is the sequence number of
+            a message, or the id of an emitted result.
     """
 
     sequences: Sequence[int] = ()
@@ -61,6 +63,7 @@ class Progress(NamedTuple):
     emitted: Sequence[tuple[str, bytes | PalmError]] = ()
     form: StringForm = StringForm.OTHER
     write: Callable[[Transaction], None] | None = None
+    ranks: Mapping[int | str, int | tuple[int, ...]] = {}
 
 
 class CaughtUp(NamedTuple):

@@ -12,10 +12,10 @@ from typing import Any, Iterator, Sequence
 from palm.core.backoff import Backoff
 from palm.errors import BadRequest, JobChanged
 from palm.named_jobs.connector import Batch, Connector, JobContext, RecordBatch, Source
-from palm.named_jobs.iterable_sources import IterableSource
+from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import CaughtUp, Inputs
-from palm.named_jobs.records import Chunk, encode_payloads, load_chunk, load_results, unpack
+from palm.named_jobs.records import Chunk, Snapshot, encode_payloads, load_chunk, load_results, unpack
 from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import records_of
 from palm.ports.journal import Transaction
@@ -61,7 +61,7 @@ class Reader:
     def run(self, context: JobContext) -> None:
         source, shared = self._source, self._shared
         if isinstance(source, IterableSource):
-            source.skip_to(self._position, self._is_read)
+            source.start(shared, self._position, self._is_read)
         if isinstance(source, Connector):
             source.open(context)
         try:
@@ -159,7 +159,7 @@ class Reader:
             if self._queue_batch(batch):
                 empty_reads = 0
             else:
-                self.is_stream = True
+                self.is_stream = not isinstance(self._source, IterableSource)  # a generator's outcomes are kept
                 empty_reads += 1
                 with self._waiting_for_source():
                     shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
@@ -204,6 +204,8 @@ class Reader:
             self._note_partitions(batch)
             return False
         payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
+        if isinstance(self._source, IterableSource):
+            values = [value.value if type(value) is Snapshot else value for value in values]
         unreadable = shared.types.find_nanoseconds(payloads) | shared.types.adapt(values, payloads) | unreadable
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
         with shared.changed:

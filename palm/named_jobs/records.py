@@ -102,6 +102,14 @@ class Chunk(NamedTuple):
             return payload
 
 
+class Snapshot(NamedTuple):
+    """A record that was encoded when it was produced, because its producer may change it afterwards."""
+
+    value: Any
+    payload: bytes
+    type_code: str
+
+
 def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequence[str]:
     """Return the ids of some messages of the chunk that begins at `start`."""
     if isinstance(ids, NumberedIds):
@@ -174,7 +182,10 @@ def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes
         payload, type_code = b"", BYTES
         if isinstance(value, Unreadable):
             payload, reasons[index] = value.raw[:limit_bytes], value.reason
+        elif type(value) is Snapshot and len(value.payload) <= limit_bytes:
+            _, payload, type_code = value
         else:
+            value = value.payload if type(value) is Snapshot else value
             try:
                 payload = encoded_payload(value, limit_bytes, "the record")
             except (TypeError, PayloadTooLarge) as error:

@@ -12,16 +12,22 @@ from typing import Sequence
 import msgspec
 
 from palm.errors import PalmError, ResultRejected
+from palm.named_jobs.ranks import Ranks, load_ranks, save_ranks
 from palm.named_jobs.records import pack, pack_error, results_of, unpack, unpack_error
 from palm.ports.journal import Transaction
 
 
-class MessageResults(msgspec.Struct, array_like=True, gc=False):
+class MessageResults(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """A message's results, as the outbox stores them. `sequence` is None for the result of a window or reduction."""
 
     sequence: int | None
     id: str
     results: bytes | tuple[bytes, ...]
+    ranks: Ranks | None = None
+    """None unless the job is a stream. Releases up to 0.5.0 neither write nor read it."""
+
+    def all_ranks(self) -> tuple[int, ...]:
+        return (self.ranks,) if isinstance(self.ranks, int) else self.ranks or ()
 
 
 Rejection = tuple[MessageResults, ResultRejected]
@@ -39,6 +45,7 @@ def save_rejections(
     if rows:
         columns = "job, sequence, id, sink, results, error"
         tx.executemany(f"INSERT INTO palm_rejected_results ({columns}) VALUES (?, ?, ?, ?, ?, ?)", rows)
+        save_ranks(tx, job, {(one.sequence, one.id): one.all_ranks() for one, _ in rejections if one.all_ranks()})
     return {message.sequence: error for message, error in rejections if message.sequence is not None}
 
 
@@ -63,7 +70,11 @@ def take_queued_results(tx: Transaction, job: int) -> list[tuple[int | None, Mes
     """Delete the results that are queued for a retry, and return each with its sink, oldest first."""
     delete = "DELETE FROM palm_rejected_results WHERE job = ? AND sequence IS NULL AND is_queued = 1"
     rows = sorted(tx.execute(f"{delete} RETURNING number, sink, id, results", [job]))
-    return [(sink, MessageResults(None, id.decode(), unpack(result))) for _, sink, id, result in rows]
+    ranks = load_ranks(tx, job, [(None, id.decode()) for _, _, id, _ in rows])
+    return [
+        (sink, MessageResults(None, id.decode(), unpack(result), ranks[None, id.decode()][0]))
+        for _, sink, id, result in rows
+    ]
 
 
 # -- the results of a stream's messages -------------------------------------------------------------------------------

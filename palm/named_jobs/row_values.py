@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import math
 import re
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from types import GenericAlias
 from typing import Any, Callable, Mapping
 from uuid import UUID
 
@@ -26,6 +28,9 @@ TRAILING_ZERO = re.compile(rb"\.\d+0[,}\]E]")
 
 _CLOCK_DURATION = re.compile(r"(?:([-+]?\d+) days?,? ?)?(?:([-+]?)(\d+):(\d\d)(?::(\d\d(?:\.\d{1,6})?))?)?")
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
+_ONLY_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
+_BULK_CLASSES: dict[str, type] = {"decimal": Decimal, "date32": date, "timestamp": datetime}
+"""The kinds whose usual text msgspec parses to the same value as `_PARSERS`."""
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
@@ -105,6 +110,29 @@ def typed_value(value: Any, column_type: ColumnType) -> Any:
     if isinstance(column_type, dict) and isinstance(value, list) and len(value) == len(column_type):
         return list(map(typed_value, value, column_type.values()))
     return value
+
+
+def typed_column(values: list[Any], column_type: ColumnType) -> list[Any]:
+    """Like `typed_value` for each value, but without running Python code for each if they are plain scalars."""
+    classes = set(map(type, values)) - {type(None)}
+    if isinstance(column_type, str | None) and classes.isdisjoint((list, dict)):
+        names = (column_type or "", kind_of(column_type))
+        if not any((name, cls) in _PARSERS for name in names for cls in classes):
+            return values
+        if classes == {str} and (cls := _BULK_CLASSES.get(kind_of(column_type))):
+            has_nanoseconds = cls is datetime and count_decimals(msgspec.json.encode(values)) > 6
+            if not has_nanoseconds:
+                with suppress(ValueError):  # msgspec accepts fewer spellings
+                    return list(msgspec.convert(values, GenericAlias(list, cls | None)))
+    return [typed_value(value, column_type) for value in values]
+
+
+def count_decimals(text: bytes) -> int:
+    """Return the largest number of digits that follow a dot."""
+    masked, count = text.translate(_ONLY_DIGITS_AS_ZEROS), 0
+    while b"." + b"0" * (count + 1) in masked:
+        count += 1
+    return count
 
 
 def recode_row(payload: bytes, columns: Mapping[str, tuple[ColumnType, ColumnType]]) -> bytes:

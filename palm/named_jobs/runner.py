@@ -17,8 +17,9 @@ from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, JobContext, Sink, Source
-from palm.named_jobs.iterable_sources import IterableSource, description_of
-from palm.named_jobs.job_types import JobTypes, fetch_columns
+from palm.named_jobs.iterable_sources import description_of
+from palm.named_jobs.iterator_source import IterableSource
+from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
@@ -26,18 +27,13 @@ from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.sender import SendOptions, reduce_all, send_all
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.shared_state import CommitsLost, OpenChunk, SharedState
+from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.ports.journal import Transaction, confirmed_reads
 
 STREAM_KEEP_S = 7 * 86_400.0
 """How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
-
-START_JOURNAL_RETRY_S = 5.0
-"""How long to retry an unavailable journal at the start of a run. The limit is short because the likely cause at that
-time is a wrong address.
-"""
 
 STOP_CHECK_INTERVAL_S = 0.25
 """How often the thread that commits checks whether the run was cancelled or the client was closed."""
@@ -96,14 +92,15 @@ class NamedJobRunner:
         while True:  # repeats if commits were lost, or failures were queued for a retry after the source had ended
             shared = SharedState(core, self._spec.name)
             with confirmed_reads():
-                job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
+                job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
             if job is not None and job.state == "finished":
                 if isinstance(source, IterableSource):
-                    source.skip_to(position, is_end=True)
+                    source.check_finished(position)
                 return job
             core.run_steps(core.connect)
             claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
             shared.prefix, shared.claimed = claim.job.prefix, (claim.job.id, claim.job.token)
+            shared.owner = claim.owner
             try:
                 if (job := self._run_threads(shared, claim)).state == "finished":
                     return job
@@ -169,6 +166,7 @@ class NamedJobRunner:
         # often than this clock ticks.
         shared.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.commits, job.id])
+        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, MERGE_STAGE])
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
@@ -191,10 +189,10 @@ class NamedJobRunner:
             [i for i in range(len(sinks)) if i not in journal_sinks],
         )
         context = JobContext(job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id)
-        sink_context = context._replace(is_sink=True)
+        sink_context = context._replace(is_sink=True, check_owner=shared.check_owner)
         with ExitStack() as stack:
             for sink in claim.journal_sinks:
-                sink.open(sink_context)
+                shared.retry(partial(sink.open, sink_context), START_RETRY_S)
                 stack.callback(sink.close)
             shared.pending_opens += len(claim.external_sinks)
             for index in claim.external_sinks:

@@ -168,6 +168,8 @@ class Segment:
     def _batches(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[Sequence[bytes]]:
         engine, route = self._runner.engine, self._runner.route
         assert engine is not None, "only open jobs are read"
+        assert self._runner.number is not None, "an open job has a number"
+        engine.holdups[self._runner.number] = self._shared.explain_holdup
         payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
         while inputs is not None:
             with self._shared.changed:
@@ -226,9 +228,21 @@ def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs
     threads may call this function at the same time.
     """
     by_index: dict[int, Ending] = {}
+    form = send_each(shared, options, route, inputs, lambda *pair: by_index.update(zip(*pair, strict=True)))
+    return [by_index.get(index, ()) for index in range(len(inputs.payloads))], form
+
+
+def send_each(
+    shared: SharedState,
+    options: SendOptions,
+    route: Route,
+    inputs: Inputs,
+    on_endings: Callable[[Sequence[int], list[Ending]], None],
+) -> StringForm:
+    """Like `send`, but pass the indexes and endings of messages to `on_endings` as they finish."""
     segment = Segment(shared, route, options, inputs, lambda: None, sends_records=False)
-    segment.run(lambda indexes, _, endings: by_index.update(zip(indexes, endings, strict=True)))
-    return [by_index.get(index, ()) for index in range(len(inputs.payloads))], segment.form
+    segment.run(lambda indexes, _, endings: on_endings(indexes, endings))
+    return segment.form
 
 
 def send_all(

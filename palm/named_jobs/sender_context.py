@@ -12,7 +12,7 @@ from palm.core.route import Route
 from palm.errors import BadRequest
 from palm.named_jobs.connector import FileConnector, Source
 from palm.named_jobs.progress import Inputs
-from palm.named_jobs.sender import SendOptions, send
+from palm.named_jobs.sender import SendOptions, send, send_each
 from palm.named_jobs.shared_state import SharedState, Value
 from palm.ports.journal import Transaction
 
@@ -27,6 +27,7 @@ class SenderContext:
         files: The job's source, if it reads files.
         has_deadline: Whether the job's messages have a deadline.
         send: `palm.named_jobs.sender.send` for this job.
+        send_each: `palm.named_jobs.sender.send_each` for this job.
     """
 
     def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions, source: Source) -> None:
@@ -34,6 +35,7 @@ class SenderContext:
         self.files = source if isinstance(source, FileConnector) else None
         self.has_deadline = options.deadline is not None
         self.send = partial(send, shared, options)
+        self.send_each = partial(send_each, shared, options)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Call `query` in a read-only transaction, retrying while the journal is unavailable."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Callable, Literal, Sequence, TypeVar
 
 from palm.core.backoff import Backoff
-from palm.errors import JobTakenOver, JournalError, PalmError
+from palm.errors import ConnectorError, JobTakenOver, JournalError, PalmError
 from palm.messaging.core import ClientCore
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import CaughtUp, Inputs, JobStopped, Progress
@@ -19,7 +19,7 @@ from palm.ports.journal import Transaction, journal_timeout
 from palm.wire.source_record import Record
 
 Value = TypeVar("Value")
-Role = Literal["reader", "sender", "helper", "outbox"]
+Role = Literal["reader", "sender", "helper", "outbox", "iterator"]
 
 MAX_BACKLOG = 32_768
 MAX_BACKLOG_BYTES = 32 << 20
@@ -29,8 +29,12 @@ that the workers stay busy during a slow commit.
 """
 
 JOURNAL_RETRY_S = 30.0
-"""How long a running job retries while the journal is unavailable. If the client has a `timeout`, that value is used
-instead.
+"""How long a running job retries while the journal or a table's database is unavailable. If the client has a `timeout`,
+that value is used instead.
+"""
+START_RETRY_S = 5.0
+"""How long to retry a database at the start of a run. The limit is short because the likely cause at that time is a
+wrong address.
 """
 JOURNAL_BACKOFF = Backoff(first_ns=50_000_000, max_ns=1_000_000_000)
 FOREVER_S = 1e9
@@ -96,6 +100,8 @@ class SharedState:
         """The job's name and token, with which numbered ids start. It is set once the job has been claimed."""
         self.claimed: tuple[int, str] | None = None
         """The job's id and token, once it has been claimed. An id alone may be given out again after a failover."""
+        self.owner = ""
+        """The fencing token of the claim."""
         self.changed = threading.Condition()
         self.error: BaseException | None = None
         self.is_stopping = False
@@ -109,6 +115,8 @@ class SharedState:
         """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
         self.is_stateful = False
         """Whether the route has a keyed or windowed stage, whose later results supersede its earlier ones."""
+        self.has_set_aside = False
+        """Whether a stream has ever set a result aside that a retry may bring back. See `palm.named_jobs.ranks`."""
         self.types = JobTypes()
         self.is_draining = False
         """Set once the outcomes of all messages are committed, to tell the remaining threads to finish."""
@@ -206,18 +214,28 @@ class SharedState:
 
         Raises CommitsLost, and does not run `work`, if the journal lacks something that this run has already seen.
         """
+
+        def attempt() -> Value:
+            commits, retries = self.commits, self._seen_retries  # before the transaction takes its snapshot
+            with (
+                journal_timeout(self.core.timeout or JOURNAL_RETRY_S),
+                self.core.journal.transaction(read_only=read_only) as tx,
+            ):
+                self._check_history(tx, commits, retries)
+                return work(tx)
+
+        return self.retry(attempt, retry_for_s)
+
+    def retry(self, work: Callable[[], Value], retry_for_s: float = JOURNAL_RETRY_S) -> Value:
+        """Call `work`, and again while it fails with a passing error of any database. `work` must be idempotent."""
         deadline, failures = None, 0
         while True:
-            commits, retries = self.commits, self._seen_retries  # before the transaction takes its snapshot
             try:
-                with (
-                    journal_timeout(self.core.timeout or JOURNAL_RETRY_S),
-                    self.core.journal.transaction(read_only=read_only) as tx,
-                ):
-                    self._check_history(tx, commits, retries)
-                    return work(tx)
-            except JournalError as error:
-                if error.reason != "unavailable" or self.is_stopping or self.core.is_closed:
+                return work()
+            except (JournalError, ConnectorError) as error:
+                cause = error.__cause__ if isinstance(error, ConnectorError) else error
+                is_passing = isinstance(cause, JournalError) and cause.reason == "unavailable"
+                if not is_passing or self.is_stopping or self.core.is_closed:
                     raise
                 if deadline is None:
                     retry_for_s = self.core.timeout or retry_for_s
@@ -227,6 +245,15 @@ class SharedState:
                     raise
             failures += 1
             time.sleep(JOURNAL_BACKOFF.delay_ns(failures) / 1e9)
+
+    def check_owner(self, tx: Transaction) -> None:
+        """Raise JobTakenOver unless this run still owns the job."""
+        assert self.claimed is not None, "only a claimed job has sinks"
+        if not tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND owner = ?", [self.claimed[0], self.owner]):
+            self._check_history(tx, self.commits, 0)  # a failover may have lost the claim
+            raise JobTakenOver(
+                f"another process has taken over the job {self.name!r}, and continues from its last commit"
+            )
 
     def _check_history(self, tx: Transaction, commits: int, retries: int) -> None:
         if self.claimed is None:
@@ -262,6 +289,14 @@ class SharedState:
         needs_inputs = self.unsaved is not None and not self.ready
         is_full = self.progress_count >= MAX_BACKLOG or self.progress_bytes >= MAX_BACKLOG_BYTES
         return needs_inputs or is_full or self.flushed > self.committed or not self.threads["sender"]
+
+    def explain_holdup(self) -> str:
+        """Say what holds up the messages that the job has read but is not sending, or return "" if it has none."""
+        if self.unsaved is not None or self.committed < self.recorded or (self.backlog and not self.ready):
+            return "it is waiting for its journal to commit the messages that it has read"
+        if any(list(self.outbox_bytes.values())):  # a copy, because other threads add sinks
+            return "it is waiting for a sink to write its results"
+        return "it is waiting for earlier messages" if self.backlog else ""
 
     def add_backlog(self, payloads: Sequence[bytes], sign: int = 1) -> None:
         self.backlog += sign * len(payloads)

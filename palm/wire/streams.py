@@ -68,6 +68,10 @@ class Request(msgspec.Struct, gc=False):
     """If `ids` is empty, each event's id is this text followed by its entry in `sequences`. A server of release 0.4.0
     or earlier handles none of the events of such a request.
     """
+    budget_ns: int | None = None
+    """The time after which the server should leave the remaining events for the next request, if that is sooner than
+    its own limit. Releases up to 0.5.0 ignore it.
+    """
 
     def id_of(self, index: int) -> str:
         return self.ids[index] if self.ids else f"{self.id_prefix}{self.sequences[index]}"

@@ -26,6 +26,7 @@ from psycopg.types.json import Jsonb
 
 from palm import Client, Files, Query, Table
 from tests.connectors import typed_rows
+from tests.connectors.topics import Topics
 from tests.connectors.typed_rows import COLUMNS
 from tests.support.cluster import cluster
 from tests.support.examples import scaled
@@ -47,6 +48,7 @@ VALUES = {
     "token": st.uuids(),
     "prices": st.lists(MONEY, min_size=1, max_size=2),
     "document": st.dictionaries(st.sampled_from("abc"), st.none() | st.integers(0, 9) | st.text("x1", max_size=2)),
+    "documents": st.lists(st.fixed_dictionaries({"a": st.text("x1,{", max_size=2)}), min_size=1, max_size=2),
 }
 KNOWN_TRAPS = {
     "flag": [False],
@@ -58,6 +60,7 @@ KNOWN_TRAPS = {
     "instant": [datetime(2024, 1, 2, tzinfo=UTC)],
     "span": [timedelta(-1, 3.5), timedelta(0)],
     "document": [{}, {"a": None}, {"b": 1}],
+    "documents": [[{"a": '"\\'}, {"a": "NULL"}]],
 }
 TABLES = st.fixed_dictionaries({name: st.lists(one, min_size=1, max_size=4) for name, one in VALUES.items()}).filter(
     lambda table: len(table["count"]) > 1  # skips Hypothesis's first example, whose zeros are among the known traps
@@ -79,15 +82,17 @@ STORED_TYPES = {
     "token": ("uuid", "UUID TEXT", pyarrow.uuid()),
     "prices": ("numeric[]", None, pyarrow.list_(pyarrow.decimal128(38, 18))),
     "document": ("jsonb", "JSON TEXT", None),
+    "documents": ("jsonb[]", None, None),
 }
 TEXT_COLUMNS = {
     "postgresql": set(),
     "parquet": set(),
     "sqlite": COLUMNS.keys() - {"count", "ratio", "name", "data"},
-    "jsonl": COLUMNS.keys() - {"flag", "count", "name", "document"},
+    "jsonl": COLUMNS.keys() - {"flag", "count", "name", "document", "documents"},
     "csv": COLUMNS.keys(),
 }
 """The columns that each sink stores in the form that the manual's table gives, because it lacks their type."""
+TEXT_COLUMNS["kafka"] = TEXT_COLUMNS["jsonl"]
 
 numbers = count()
 
@@ -123,6 +128,11 @@ def postgres(postgres_server):
         yield connection, url
 
 
+@pytest.fixture(scope="module")
+def topics():
+    return Topics()
+
+
 def is_finite(value):
     return not isinstance(value, float) or math.isfinite(value)
 
@@ -130,6 +140,12 @@ def is_finite(value):
 def as_text(value):
     plain = msgspec.to_builtins(value)
     return plain if isinstance(plain, str) else json.dumps(plain)
+
+
+def as_jsonb(cell):
+    if isinstance(cell, list):
+        return list(map(as_jsonb, cell))
+    return Jsonb(cell) if isinstance(cell, dict) else cell
 
 
 def can_store(source, column, value):
@@ -166,12 +182,12 @@ def create_source(kind, rows, path, postgres, is_hinted):
             connection.executemany(insert, cells)
         return Query(f"SELECT * FROM source_{path.stem}", url=f"sqlite:///{path}")
     postgres[0].execute(create)
-    cells = [[Jsonb(cell) if isinstance(cell, dict) else cell for cell in row.values()] for row in rows]
+    cells = [list(map(as_jsonb, row.values())) for row in rows]
     postgres[0].cursor().executemany(insert.replace("?", "%s"), cells)
     return Query(f"SELECT * FROM source_{path.stem}", url=postgres[1])
 
 
-def read_sinks(stem: Path, postgres):
+def read_sinks(stem: Path, postgres, topics):
     with closing(sqlite3.connect(f"{stem}.db")) as connection, open(f"{stem}.csv", newline="") as file:
         connection.row_factory = sqlite3.Row
         return {
@@ -179,6 +195,7 @@ def read_sinks(stem: Path, postgres):
             "sqlite": list(map(dict, connection.execute(f"SELECT * FROM {stem.name}"))),
             "parquet": pyarrow.parquet.read_table(f"{stem}.parquet").to_pylist(),
             "jsonl": [json.loads(line, parse_float=str) for line in Path(f"{stem}.jsonl").read_bytes().splitlines()],
+            "kafka": [json.loads(value, parse_float=str) for value in topics.read(stem.name)],
             "csv": list(csv.DictReader(file)),
         }
 
@@ -187,26 +204,26 @@ def parse(column, stored):
     """Return the value of a cell in a sink that lacks the column's type."""
     if column == "ratio":
         return float(stored)
-    is_json = column in ("prices", "document") and isinstance(stored, str)
+    is_json = column in ("prices", "document", "documents") and isinstance(stored, str)
     return msgspec.convert(json.loads(stored, parse_float=str) if is_json else stored, COLUMNS[column], strict=False)
 
 
 @pytest.mark.parametrize("function", ["unhinted", "mapping", "record", "model"])
 @pytest.mark.parametrize("source", ["list", "csv", "jsonl", "parquet", "sqlite", "postgresql"])
 def test_a_value_reaches_every_sink_unchanged_or_fails_with_its_column(
-    source, function, tables, client, postgres, tmp_path
+    source, function, tables, client, postgres, topics, tmp_path
 ):
     for table in tables:
-        check_table(source, function, table, client, postgres, tmp_path)
+        check_table(source, function, table, client, postgres, topics, tmp_path)
 
 
-def check_table(source, function, table, client, postgres, tmp_path):
+def check_table(source, function, table, client, postgres, topics, tmp_path):
     cells = [(name, value) for name, values in table.items() for value in values if can_store(source, name, value)]
     rows = [{"id": id} | dict.fromkeys(COLUMNS) | {name: value} for id, (name, value) in enumerate(cells)]
     name, is_hinted = f"job_{next(numbers)}", function in ("record", "model")
     stem = tmp_path / f"sink_{name}"
     sinks = [Table(stem.name, url=postgres[1]), Table(stem.name, url=f"sqlite:///{stem}.db")]
-    sinks += [Files(f"{stem}.{suffix}") for suffix in ("parquet", "jsonl", "csv")]
+    sinks += [Files(f"{stem}.{suffix}") for suffix in ("parquet", "jsonl", "csv")] + [topics.sink(stem.name)]
     records = create_source(source, rows, tmp_path / f"{name}.{source}", postgres, is_hinted)
 
     run = client.run(name, records, f"rows.{function}", into=sinks)
@@ -217,16 +234,54 @@ def check_table(source, function, table, client, postgres, tmp_path):
         is_binary_text = function == "model" and column == "data" and not value.isascii()
         assert not is_finite(value) or is_binary_text, f"{value!r} should have arrived: {error}"
         assert f"'{column}'" in error or f".{column}" in error, error
-    for sink, stored_rows in read_sinks(stem, postgres).items():
+    written = read_sinks(stem, postgres, topics)
+    assert written["kafka"] == written["jsonl"], "a value has one JSON form"
+    for sink, stored_rows in written.items():
         stored = {int(row["id"]): row for row in stored_rows}
         assert len(stored) == len(stored_rows) and stored.keys() | errors.keys() == set(range(len(rows))), sink
         for id, row in stored.items():
             column, value = cells[id]
             is_untyped = source == "jsonl" and not is_hinted and column in TEXT_COLUMNS["jsonl"]
-            is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink, column) == ("parquet", "document")
+            is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink == "parquet" and "document" in column)
             arrived = parse(column, row[column]) if is_text else row[column]
             if (sink, column) == ("parquet", "document") and not is_hinted and isinstance(row[column], dict):
                 value = dict.fromkeys(arrived) | value  # an untyped object is a record, and a missing field is NULL
             assert type(arrived) is type(value), (sink, column, arrived)
             assert arrived == value or arrived != arrived and value != value, (sink, column)
             assert {row[other] for other in COLUMNS if other != column} <= {"" if sink == "csv" else None}, sink
+
+
+JSON_FORMS = {
+    "'\"1\"'::jsonb": "1",
+    "'true'::jsonb": True,
+    """ARRAY['[1, 2]', '[3]', '"a"', '{"b": []}']::jsonb[]""": [[1, 2], [3], "a", {"b": []}],
+    r"ARRAY['\x00ff'::bytea]": ["AP8="],
+    "ARRAY['26 hours'::interval]": ["P1DT7200S"],
+}
+
+
+def test_a_value_has_the_same_json_in_every_sink_that_stores_json(client, postgres, topics, tmp_path):
+    expected = {f"c{number}": value for number, value in enumerate(JSON_FORMS.values())}
+    query = Query(f"SELECT {', '.join(map('{} AS {}'.format, JSON_FORMS, expected))}", url=postgres[1])
+    postgres[0].execute(
+        "CREATE TABLE forms (c0 jsonb, c1 jsonb, c2 jsonb[], c3 jsonb, c4 jsonb[], palm_id text UNIQUE)"
+    )
+    with closing(sqlite3.connect(tmp_path / "forms.db")) as connection:
+        connection.execute(f"CREATE TABLE forms ({' JSON TEXT, '.join(expected)} JSON TEXT, palm_id TEXT UNIQUE)")
+    tables = [Table("forms", url=postgres[1]), Table("forms", url=f"sqlite:///{tmp_path}/forms.db")]
+
+    client.run("forms", query, "rows.mapping", into=[*tables, Files(tmp_path / "forms.jsonl"), topics.sink("forms")])
+
+    select = f"SELECT {', '.join(expected)} FROM forms"
+    with closing(sqlite3.connect(tmp_path / "forms.db")) as connection:
+        assert list(map(json.loads, connection.execute(select).fetchone())) == list(expected.values())
+    assert postgres[0].execute(select).fetchone() == expected
+    assert json.loads((tmp_path / "forms.jsonl").read_text()) == json.loads(*topics.read("forms")) == expected
+
+
+def test_a_model_gets_the_same_bytes_from_a_topic_as_it_has_written(client, topics):
+    row = {"id": 1} | dict.fromkeys(COLUMNS) | {"data": b"abcd"}
+    client.run("to topic", [row], "rows.model", into=topics.sink("bytes"))
+    [value] = topics.read("bytes")
+    assert json.loads(value)["data"] == "YWJjZA=="
+    assert client.call("rows.model", value, returns=typed_rows.Model).data == b"abcd"

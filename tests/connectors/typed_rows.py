@@ -1,5 +1,6 @@
 """A server that returns a row with every column type, once for each way to hint a function."""
 
+from collections.abc import Iterator
 from dataclasses import make_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -24,6 +25,7 @@ COLUMNS = {
     "token": UUID,
     "prices": list[Decimal],
     "document": dict,
+    "documents": list[dict],
 }
 
 Record = make_dataclass("Record", [("id", int), *((name, hint | None) for name, hint in COLUMNS.items())])
@@ -36,6 +38,9 @@ class Rows(RegisteredServer):
 
     def mapping(self, row: dict) -> dict:
         return row
+
+    def each(self, rows: list[dict]) -> Iterator[dict]:
+        yield from rows
 
     def record(self, row: Record) -> Record:
         return row

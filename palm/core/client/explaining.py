@@ -9,6 +9,8 @@ from palm.core.client.opening import denial_reason
 from palm.core.message import Peer
 from palm.core.peers.links import Links
 
+WAITS_FOR_SOURCE = "its source has not produced the next message"
+
 MAX_INSTANCES_DESCRIBED = 3
 """The maximum number of instances of one server that a description of a waiting job lists. Unhealthy instances are
 listed first.
@@ -34,7 +36,7 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         return str(denial)
     waits_for_input = 0 if job.phase is None or job.phase.merge_requests or job.phase.origins else job.phase.absorbed
     if job.in_flight == waits_for_input and not job.source_ended:
-        return "its source has not produced the next message"
+        return WAITS_FOR_SOURCE
     if not job.open_messages and job.usage.unconsumed:
         return f"{job.usage.unconsumed} results are ready, but the caller is not reading them"
     in_flight = [f"{len(job.open_messages)} of {job.sent} messages in flight"] if counts else []

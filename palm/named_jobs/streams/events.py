@@ -6,6 +6,7 @@ function, and no Python code runs for each event. A subset of a batch is given a
 
 from __future__ import annotations
 
+import re
 from itertools import compress
 from operator import itemgetter
 from typing import Iterable, Sequence, TypeVar
@@ -13,7 +14,7 @@ from typing import Iterable, Sequence, TypeVar
 import msgspec
 from msgspec.structs import astuple
 
-from palm.errors import PalmError
+from palm.errors import LateEvent, PalmError
 from palm.payloads.declared import StringForm
 from palm.wire.source_record import NO_RECORD, Record
 
@@ -21,6 +22,16 @@ Value = TypeVar("Value")
 
 Indexes = Sequence[int]
 """Positions in a batch, in ascending order. A `range` is much faster than a list."""
+
+
+POSTPONED = PalmError("the event is waiting for a later batch")
+"""The "error" of an event that a stage has left for a later batch, because the current one was taking too long."""
+
+ALL_WINDOWS = 1_000_000
+POSTPONED_COUNTED = LateEvent(f"the event is waiting (it counts only in {ALL_WINDOWS} later windows; none is left)")
+"""Like `POSTPONED`, for an event that is already in its windows, and has yet to advance the watermark. It reads like a
+late event that misses no window, so that earlier releases do not count it again either.
+"""
 
 
 class Numbered(msgspec.Struct, frozen=True):
@@ -45,6 +56,8 @@ class Events(msgspec.Struct):
     """For an event from the source, how a string in its payload is encoded."""
     counted: list[int | None] = []
     """For a late event that is being replayed, the number of its windows in which it has already been counted."""
+    ranks: list[int | None] = []
+    """Set once the event has left the last stateful stage. See `palm.named_jobs.ranks`."""
     keys: list[bytes] = []
     times_us: list[int] = []
     errors: list[PalmError | None] = []
@@ -64,6 +77,7 @@ class Events(msgspec.Struct):
         records: Sequence[Record] = (),
         forms: str = "",
         counted: int | None = None,
+        ranks: Sequence[int | None] = (),
     ) -> None:
         """Append events that no stage is processing yet."""
         count = len(payloads)
@@ -73,6 +87,7 @@ class Events(msgspec.Struct):
         self.records += records or [NO_RECORD] * count
         self.forms += forms or [StringForm.OTHER] * count
         self.counted += [counted] * count
+        self.ranks += ranks or [None] * count
         self.keys += [b""] * count
         self.times_us += [0] * count
         self.errors += [None] * count
@@ -91,6 +106,20 @@ class Events(msgspec.Struct):
         for column in astuple(self):
             del column[:count]
         return first
+
+    def postpone(self, indexes: Iterable[int]) -> None:
+        """Leave these events for a later batch, unless they have failed."""
+        for index in indexes:
+            if self.errors[index] is None:
+                self.errors[index] = POSTPONED_COUNTED if self.counted[index] == ALL_WINDOWS else POSTPONED
+
+    def in_source_order(self) -> Events:
+        """Return the events sorted by message, and the parts of a message by the numbers in their ids."""
+
+        def position(index: int) -> tuple[int, list[int]]:
+            return self.sequences[index] or 0, list(map(int, re.findall(r"#(\d+)", self.id_at(index))))
+
+        return self.select(sorted(range(len(self)), key=position))
 
     def id_at(self, index: int) -> str:
         id = self.ids[index]

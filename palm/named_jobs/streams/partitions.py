@@ -31,6 +31,9 @@ Events for a fast function then travel in a few large requests, while those for 
 workers.
 """
 
+ROUND_S, MIN_REQUEST_S = 1.0, 4 * WORK_PER_PARTITION_S
+"""The requests of one round share `ROUND_S` as their time limit, because a single worker may have to run them all."""
+
 MAX_REQUEST_EVENTS = 8192
 REQUEST_BYTES = 1024 * 1024
 """The size limit for the events and states in one request. A request with a single event may exceed it."""
@@ -59,6 +62,7 @@ class _Batch:
     id_prefix: str | None = None
     """If all ids are numbered, the prefix from which the server can derive them."""
     has_one_record: bool = False
+    request_budget_ns: int | None = None
     has_met_old_server: bool = False
     """Whether a server needs the ids listed, as those of release 0.4.0 do. See `Request.id_prefix`."""
 
@@ -77,15 +81,24 @@ class PartitionedSender:
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """For each kind of request, the number of partitions into which the next batch of events is split."""
 
-    def classify(self, events: Events, indexes: Indexes) -> None:
-        """Ask the server for the keys and times of the events at `indexes`."""
+    def classify(self, events: Events, indexes: Indexes, patience_s: float) -> None:
+        """Ask the server for the keys and times of the events at `indexes`. After `patience_s`, the remaining events
+        are left without a key.
+        """
         size = len(indexes) // self._partition_count("classify", len(indexes)) + 1
-        self._run(_Batch("classify", events), [indexes[first : first + size] for first in range(0, len(indexes), size)])
+        groups = [indexes[first : first + size] for first in range(0, len(indexes), size)]
+        self._run(_Batch("classify", events), groups, patience_s)
 
     def apply(
-        self, events: Events, indexes: Indexes, states: States, windows: Sequence[Sequence[StateKey]] | None
+        self,
+        events: Events,
+        indexes: Indexes,
+        states: States,
+        windows: Sequence[Sequence[StateKey]] | None,
+        patience_s: float,
     ) -> Results:
-        """Have the server apply the events at `indexes` to `states`, and return the results of all the events.
+        """Have the server apply the events at `indexes` to `states`, and return the results of all the events. After
+        `patience_s`, the remaining events are postponed.
 
         In a windowed stage, `windows` has the states that each event updates.
         """
@@ -94,7 +107,7 @@ class PartitionedSender:
         for index, key in zip(indexes, pick(events.keys, indexes), strict=True):
             partition_of[key].append(index)
         batch = _Batch("apply", events, states, windows, [()] * len(events))
-        self._run(batch, partitions)
+        events.postpone(self._run(batch, partitions, patience_s))
         return batch.results
 
     def _partition_count(self, operation: Operation, event_count: int) -> int:
@@ -103,15 +116,22 @@ class PartitionedSender:
             return MAX_PARTITIONS
         return max(self._partition_counts[operation], 3 * event_count // (2 * MAX_REQUEST_EVENTS))
 
-    def _run(self, batch: _Batch, groups: Sequence[Indexes]) -> None:
+    def _run(self, batch: _Batch, groups: Sequence[Indexes], patience_s: float) -> list[int]:
+        """Send rounds of requests, and return the indexes of the events for which there was no time."""
         operation, events, max_events = batch.operation, batch.events, 1 if self._sends_singly else MAX_REQUEST_EVENTS
         partitions, work_s = [_Partition(batch, indexes, max_events) for indexes in groups if indexes], 0.0
         if not partitions:
-            return
+            return []
         if not self._has_met_old_server and isinstance(id := events.ids[0], Numbered) and is_uniform(events.ids):
             batch.id_prefix = id.prefix
         batch.has_one_record = is_uniform(events.records)
+        batch.request_budget_ns = int(max(ROUND_S / len(partitions), MIN_REQUEST_S) * 1e9)
+        stop_at, rounds = time.monotonic() + patience_s, 0
         while partitions := [partition for partition in partitions if partition.prepare()]:
+            # A single partition that lags may have met one slow event, after which the rest is quick.
+            if rounds >= (2 if len(partitions) == 1 else 1) and time.monotonic() > stop_at:
+                break
+            rounds += 1
             sent_at = time.monotonic()
             ids = [events.id_at(partition.sent[0]) for partition in partitions]
             endings = self._send(operation, ids, [partition.payload for partition in partitions])
@@ -121,6 +141,7 @@ class PartitionedSender:
                 work_s += share_s if partition.took_ns is None else partition.took_ns / 1e9
         self._has_met_old_server |= batch.has_met_old_server
         self._partition_counts[operation] = max(MIN_PARTITIONS, min(MAX_PARTITIONS, int(work_s / WORK_PER_PARTITION_S)))
+        return [index for partition in partitions for index in partition.remaining]
 
 
 class _Partition:
@@ -142,6 +163,10 @@ class _Partition:
         """
         self._state_keys: list[Any] = []
         """The states in the request that is in flight."""
+
+    @property
+    def remaining(self) -> Indexes:
+        return self._indexes[self._next :]
 
     def prepare(self) -> bool:
         """Encode the next request and store it in `self.payload`. Returns False if no events are left."""
@@ -195,6 +220,7 @@ class _Partition:
             failed_try=self._failed_try,
             accepts_pieces=True,
             id_prefix=batch.id_prefix or "",
+            budget_ns=batch.request_budget_ns,
         )
 
     def _assign_slots(self) -> tuple[list[int], list[int]]:

@@ -14,6 +14,7 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
 from palm.named_jobs.records import unpack_error
+from palm.named_jobs.streams.set_aside import IS_POSTPONED
 from palm.named_jobs.streams.stages import NO_WINDOW
 from palm.named_jobs.streams.tables import BEFORE_ALL, StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
@@ -180,8 +181,8 @@ class StreamState:
             with self._transaction(read_only=True) as tx:
                 rows = tx.execute(
                     "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
-                    "WHERE job = ? AND number > ? ORDER BY number LIMIT ?",
-                    [self._job, number, PAGE_ROWS],
+                    "WHERE job = ? AND number > ? AND is_queued <> ? ORDER BY number LIMIT ?",
+                    [self._job, number, IS_POSTPONED, PAGE_ROWS],
                 )
             if not rows:
                 return

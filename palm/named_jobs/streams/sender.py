@@ -3,27 +3,34 @@
 Messages are processed in micro-batches. Each batch passes through the whole route. The batch's state changes, results
 and outcomes are then committed in one transaction. The next batch starts without waiting for that commit. After a
 restart, the uncommitted batches run again, starting from the same stored states as in their first run.
+
+A batch is sized by the speed of the previous one, so it is far too large if a function turns slow. That stage then
+postpones its remaining events. They are committed with the work that is done, their messages stay unfinished, and the
+next batches resume each event at its stage, as a retry does. No function runs twice because of this.
 """
 
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, NamedTuple, Sequence
+from itertools import filterfalse
+from math import inf
+from operator import attrgetter, not_
+from typing import Any, Sequence
 
 from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
-from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
+from palm.errors import BadRequest, MessageFailed, PalmError
 from palm.named_jobs.progress import Ending, Inputs, Progress
-from palm.named_jobs.records import NumberedIds, escape_for_storage, pack_error, unpack_error
-from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
+from palm.named_jobs.ranks import RANKS_PER_COMMIT, Ranks, has_ranks
+from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
-from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
-from palm.ports.journal import Row, Transaction
+from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in
+from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage
+from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
@@ -43,22 +50,17 @@ IDLE_CHECK_INTERVAL_S = 0.1
 RESET_CHECK_INTERVAL_S = 2.0
 
 
-class _Failure(NamedTuple):
-    """An event that has failed at the stage with the index `stage`."""
-
-    stage: int
-    sequence: int | None
-    id: str
-    payload: bytes
-    error: PalmError
-
-
 class BatchSize:
     """Adapts the number of events in a batch: large for fast functions, and small for slow ones or large states."""
 
     def __init__(self) -> None:
         self.limit = MIN_BATCH
-        self._fastest_s = float("inf")
+        self._fastest_s = inf
+
+    @property
+    def patience_s(self) -> float:
+        """How long a stage may take for a batch, which is twice the target."""
+        return 2 * max(TARGET_BATCH_S, 2 * self._fastest_s)
 
     def record(self, count: int, seconds: float, size_bytes: int) -> None:
         # With a slow function, even the smallest batch exceeds `TARGET_BATCH_S`. Let the batch grow as long as its
@@ -77,26 +79,33 @@ class StreamSender:
         self._job = job
         self._stages = _stages_of(job, kinds)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
-        self._size = BatchSize()
+        self._size, self._retry_size = BatchSize(), BatchSize()
+        self._ranked_from = 1 + max(stage.index for stage in self._stages if not isinstance(stage, StatelessStages))
+        """The index in the route at which events get their ranks."""
+        self._next_rank = 0
+        job.shared.has_set_aside = job.read(partial(has_ranks, job.id))
         self._waiting = Events()
         """The inputs that are waiting for the next batch."""
         self._numbered, self._last_record = Numbered(job.shared.prefix), NO_RECORD
         self._is_finished = False
         self._retries = -1
         self._next_sequence = job.read(self._read_next_sequence)
-        """The first sequence number that has not been processed. A message with a lower number must be a retry."""
+        """The first sequence number that has not been in a batch. A lower one is a retry or has been postponed."""
+        self._passed = 0
+        """The messages below this sequence number are known to have passed the whole route."""
 
     def run(self) -> None:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
             if not self._waiting:
                 self._take_inputs(self._size.limit, self._idle_timeout_s())
-            batch = self._waiting.pop_first(self._size.limit)
             if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
-                self._retries = retries
+                self._retries, self._retry_size = retries, BatchSize()
                 for stage in self._windows:
                     stage.apply_reset()
-            is_replay = bool(batch) and self._process_inputs(batch)
+            is_replay = bool(self._waiting) and self._waiting.sequences[0] in self._job.shared.retrying
+            if self._waiting:
+                self._process_inputs(self._next_batch(is_replay), is_replay)
             # A reopened window would otherwise give a new result after every batch of its replayed events.
             if not (is_replay and self._has_backlog()):
                 self._emit_closed_windows()
@@ -134,6 +143,16 @@ class StreamSender:
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
 
+    def _next_batch(self, is_retry: bool) -> Events:
+        """Take the next inputs. Retried messages get batches of their own, which are never postponed: after a crash,
+        they would resume behind newer messages.
+        """
+        count = (self._retry_size if is_retry else self._size).limit
+        if retrying := self._job.shared.retrying:
+            others = (index for index, one in enumerate(self._waiting.sequences) if (one in retrying) != is_retry)
+            count = min(count, next(others, count))
+        return self._waiting.pop_first(count)
+
     def _classify_next_batch(self) -> None:
         """Fetch the keys of the next batch. They do not depend on any state, so the server can compute them while the
         client is busy with the current batch.
@@ -145,81 +164,59 @@ class StreamSender:
             first = self._next_sequence
             if min(sequences, default=first) < first:  # a retry may skip the stage
                 indexes = where([sequence >= first for sequence in sequences])
-            stage.classify(self._waiting, indexes)
+            stage.classify(self._waiting, indexes, TARGET_BATCH_S)
             self._take_inputs(2 * self._size.limit)  # so that the next call can send its requests at once
 
-    def _process_inputs(self, batch: Events) -> bool:
-        """Pass a batch through the route. Returns whether the batch had retried messages."""
-        started_at, changes = time.monotonic(), Changes(size_bytes=batch.size_bytes)
+    def _process_inputs(self, batch: Events, is_retry: bool) -> None:
+        """Pass a batch through the route, and put the messages that were postponed back in front of the others."""
+        size = self._retry_size if is_retry else self._size
+        started_at = time.monotonic()
+        changes = Changes(size_bytes=batch.size_bytes, patience_s=inf if is_retry else size.patience_s)
         sequences: list[Any] = batch.sequences
-        events_by_stage = defaultdict[int, Events](Events)
-        errors: dict[int, PalmError] = {}
-        first = self._next_sequence
-        if retried := [sequence for sequence in sequences if sequence < first] if min(sequences) < first else []:
-            batch = self._resume(retried, batch, events_by_stage, errors, changes)
-        events_by_stage[0] = batch
+        events_by_stage, errors = {0: batch}, dict[int, PalmError]()
+        if min(sequences) < self._next_sequence:
+            events_by_stage, errors = resume(
+                self._job, batch, self._next_sequence, self._ranked_from, is_retry, changes
+            )
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
         with self._job.concurrently(self._classify_next_batch) if self._has_backlog() else nullcontext():
-            self._pass_through(events_by_stage, sequences, errors, changes)
-        self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
-        return bool(retried)
-
-    def _resume(
-        self,
-        retried: list[int],
-        batch: Events,
-        events_by_stage: defaultdict[int, Events],
-        errors: dict[int, PalmError],
-        changes: Changes,
-    ) -> Events:
-        """Restart each retried message at the stage where the message failed, so that earlier stages do not apply the
-        message to their state a second time.
-
-        Returns the events of the batch that must start at the first stage.
-        """
-        text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
-        errors.update((sequence, MessageFailed(text)) for sequence in retried)
-        wanted, numbers = set(retried), []
-        index_of = {sequence: index for index, sequence in enumerate(batch.sequences)}
-        from_start: set[int] = set()
-        self._job.shared.flush()
-        rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
-        rejected = self._job.read(partial(load_rejected_messages, self._job.id, retried))
-        for sequence in (*rejected, *(row[1] for row in rows)):
-            errors.pop(sequence, None)
-        for sequence, results in rejected.items():
-            count, id = len(results), batch.ids[index_of[sequence]]
-            events_by_stage[len(self._job.route)].add([sequence] * count, [id] * count, results)
-        for number, sequence, stage, id, payload, packed, is_queued in rows:
-            counted = None
-            if isinstance(error := unpack_error(packed), LateEvent):
-                if not is_queued:
-                    errors.setdefault(sequence, error)
-                    continue
-                counted = windows_counted_in(error)
-            numbers.append((number,))
-            if stage:
-                record = batch.records[index_of[sequence]]
-                events_by_stage[stage].add([sequence], [id], [payload], [record], counted=counted)
-            else:
-                batch.counted[index_of[sequence]] = counted
-                from_start.add(sequence)
-        changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
-        changes.writes.append(partial(forget_rejected_messages, self._job.id, list(rejected)))
-        return batch.select(where([sequence not in wanted or sequence in from_start for sequence in batch.sequences]))
+            results, set_aside = self._pass_through(events_by_stage, changes)
+            postponed: set[Any] = {event.sequence for event in set_aside if event.is_postponed}
+            finished = [sequence for sequence in sequences if sequence not in postponed] if postponed else sequences
+            self._record(finished, results, set_aside, errors, changes)
+        if not is_retry:
+            self._passed = min(postponed, default=sequences[-1] + 1)
+        if postponed:
+            unfinished = batch.select(where([sequence in postponed for sequence in sequences]))
+            unfinished.errors = [None] * len(unfinished)
+            self._waiting, size.limit = unfinished + self._waiting, MIN_BATCH
+        else:
+            size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
     def _emit_closed_windows(self) -> None:
         """Advance the watermarks, and send the results of closed windows through the rest of the route in batches."""
         for stage, size in self._windows.items():
-            stage.advance(self._next_sequence, self._has_backlog)
+            stage.advance(self._passed, self._has_backlog)
             while stage.has_closed_windows:
-                started_at, changes = time.monotonic(), Changes()
-                if events := stage.closed_results(size.limit, changes):
-                    self._pass_through({stage.index + 1: events}, (), {}, changes)
-                    size.record(len(events), time.monotonic() - started_at, changes.size_bytes)
+                if rows := stage.closed_windows(size.limit):
+                    self._emit(stage, rows, size)
+
+    def _emit(self, stage: WindowedStage, rows: list[tuple[int, bytes, bytes]], size: BatchSize) -> None:
+        # Stateless stages postpone only the last results, whose windows can simply stay where they are.
+        can_postpone = stage.index + 1 == self._ranked_from
+        started_at, changes = time.monotonic(), Changes(patience_s=size.patience_s if can_postpone else inf)
+        results, set_aside = self._pass_through({stage.index + 1: stage.results_of(rows)}, changes)
+        failed = [event for event in set_aside if not event.is_postponed]
+        postponed_count = len(set_aside) - len(failed)
+        stage.archive(rows[: len(rows) - postponed_count], changes)
+        self._record((), results, failed, {}, changes)
+        if postponed_count:
+            stage.has_closed_windows, size.limit = True, MIN_BATCH
+        else:
+            size.record(len(rows), time.monotonic() - started_at, changes.size_bytes)
 
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
@@ -235,47 +232,78 @@ class StreamSender:
 
     # -- one batch ----------------------------------------------------------------------------------------------------
 
-    def _pass_through(
+    def _pass_through(self, events_by_stage: dict[int, Events], changes: Changes) -> tuple[Events, list[SetAside]]:
+        """Pass events through the route. `events_by_stage` maps the index of a stage to the events that start there.
+
+        Returns the results, and the events that have failed or were postponed.
+        """
+        events, set_aside = Events(), list[SetAside]()
+        for stage in self._stages:
+            if arriving := self._arrive(stage.index, events_by_stage, events, set_aside):
+                events = stage.process(arriving, changes)
+                set_aside += set_aside_in(arriving, stage.index)
+                changes.size_bytes += events.size_bytes
+            else:
+                events = arriving
+        return self._arrive(len(self._job.route), events_by_stage, events, set_aside), set_aside
+
+    def _arrive(
+        self, index: int, events_by_stage: dict[int, Events], events: Events, set_aside: list[SetAside]
+    ) -> Events:
+        """Return the events that may enter the stage `index` now, and add the others to `set_aside`."""
+        if starting := events_by_stage.get(index):
+            is_resumed = index and starting.sequences[0] is not None
+            events = (starting + events).in_source_order() if is_resumed else starting
+        postponed = [one.sequence for one in set_aside if one.is_postponed and one.sequence is not None]
+        if postponed:  # no event may overtake a postponed one
+            first = min(postponed)
+            is_later = [sequence is not None and sequence >= first for sequence in events.sequences]
+            later, events = events.select(where(is_later)), events.select(where(list(map(not_, is_later))))
+            later.postpone(range(len(later)))
+            set_aside += set_aside_in(later, index)
+        if index == self._ranked_from:
+            start = max(self._next_rank, self._job.shared.commits * RANKS_PER_COMMIT)
+            self._next_rank, ranks = start + len(events), events.ranks
+            events.ranks = list(range(start, self._next_rank))
+            if starting:  # a retry keeps the rank of its first attempt
+                events.ranks = [new if old is None else old for old, new in zip(ranks, events.ranks, strict=True)]
+        return events
+
+    def _record(
         self,
-        events_by_stage: dict[int, Events],
         sequences: Sequence[int],
+        results: Events,
+        set_aside: list[SetAside],
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> None:
-        """Pass events through the route, and queue their outcomes for the next commit.
-
-        `events_by_stage` maps the index of a stage to the events that start there. `sequences` lists the sequence
-        numbers of the messages that are finished once this batch is done. `errors` holds the errors of the messages
-        that have already failed.
+        """Queue a batch for the next commit. `sequences` are the messages that have finished, and `errors` holds the
+        errors of those that had failed before this batch.
         """
-        events, failures = Events(), list[_Failure]()
-        for stage in self._stages:
-            if arriving := events_by_stage.get(stage.index, Events()) + events:
-                events = stage.process(arriving, changes)
-                failures += _failures_in(arriving, stage.index)
-                changes.size_bytes += events.size_bytes
-        events = events_by_stage.get(len(self._job.route), Events()) + events
-
-        emitted: list[tuple[str, bytes | PalmError]] = []
-        for _, sequence, id, _, error in failures:
-            if isinstance(error, MessageFailed):
-                error.sequence = sequence
-            if sequence is None:
-                emitted.append((id, error))
+        shared, emitted = self._job.shared, list[tuple[str, bytes | PalmError]]()
+        for event in filterfalse(attrgetter("is_postponed"), set_aside):
+            shared.has_set_aside |= event.rank is not None
+            if isinstance(event.error, MessageFailed):
+                event.error.sequence = event.sequence
+            if event.sequence is None:
+                emitted.append((event.id, event.error))
             else:
-                errors.setdefault(sequence, error)
-        endings: Sequence[Ending] = events.payloads
-        if errors or events.sequences != sequences:
-            endings = _endings_of(sequences, events, errors, emitted)
+                errors.setdefault(event.sequence, event.error)
+        endings: Sequence[Ending] = results.payloads
+        ranks: dict[Any, Any]
+        if errors or results.sequences != sequences:
+            endings, ranks = _endings_of(sequences, results, errors, emitted)
+        else:
+            ranks = dict(zip(sequences, results.ranks, strict=True))
 
         def write(tx: Transaction) -> None:
             for write_change in changes.writes:
                 write_change(tx)
-            self._write_failures(failures, tx)
+            save_set_aside(tx, self._job.id, set_aside)
 
-        self._job.shared.flush()  # the stages rely on there being at most one uncommitted batch
-        self._job.shared.set_preparing(bool(self._waiting))
-        self._job.shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, write))
+        shared.flush()  # the stages rely on there being at most one uncommitted batch
+        shared.set_preparing(bool(self._waiting))
+        shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, write, ranks))
 
     # -- the journal --------------------------------------------------------------------------------------------------
 
@@ -290,56 +318,30 @@ class StreamSender:
             [self._job.id, sequence],
         )
 
-    def _read_failures(self, sequences: list[int], tx: Transaction) -> list[Row]:
-        return tx.execute(
-            "SELECT number, sequence, stage, id, payload, error, is_queued FROM palm_stream_failures "
-            "WHERE job = ? AND sequence >= ? AND sequence <= ? ORDER BY sequence, number",
-            [self._job.id, min(sequences), max(sequences)],
-        )
-
-    def _write_failures(self, failures: list[_Failure], tx: Transaction) -> None:
-        if failures:
-            tx.executemany(
-                "INSERT INTO palm_stream_failures (job, sequence, stage, is_late, id, payload, error) "
-                "VALUES (?, ?, ?, ?, ?, ?, ?)",
-                [
-                    (self._job.id, sequence, stage, int(isinstance(error, LateEvent)), escape_for_storage(id))
-                    + (payload, pack_error(error))
-                    for stage, sequence, id, payload, error in failures
-                ],
-            )
-
-
-def _failures_in(events: Events, stage: int) -> list[_Failure]:
-    if events.errors.count(None) == len(events):
-        return []
-    return [
-        _Failure(stage, events.sequences[index], events.id_at(index), events.payloads[index], error)
-        for index, error in enumerate(events.errors)
-        if error is not None
-    ]
-
 
 def _endings_of(
     sequences: Sequence[int],
     results: Events,
     errors: dict[int, PalmError],
     emitted: list[tuple[str, bytes | PalmError]],
-) -> list[Ending]:
-    """Return the results or the error of each message, and add the remaining results to `emitted`."""
+) -> tuple[list[Ending], dict[int | str, Ranks]]:
+    """Return the results or the error of each message, and `Progress.ranks`. Add the remaining results to `emitted`."""
     endings: dict[int, Ending] = dict.fromkeys(sequences, ())
+    ranks: dict[int | str, Any] = {}
     several: dict[int, list[Any]] = {}  # a list for every message would keep the garbage collector busy
-    for index, (sequence, payload) in enumerate(zip(results.sequences, results.payloads, strict=True)):
+    rows = zip(results.sequences, results.payloads, results.ranks, strict=True)
+    for index, (sequence, payload, rank) in enumerate(rows):
         # If another part of the message failed, keep this result, because its state change is also kept.
         if sequence is None or sequence in errors:
-            emitted.append((results.id_at(index), payload))
+            emitted.append((id := results.id_at(index), payload))
+            ranks[id] = rank
         elif (first := endings[sequence]) == ():
-            endings[sequence] = payload
+            endings[sequence], ranks[sequence] = payload, rank
         else:
-            several.setdefault(sequence, [first]).append(payload)
-    endings.update((sequence, tuple(payloads)) for sequence, payloads in several.items())
-    endings.update(errors)
-    return list(endings.values())
+            several.setdefault(sequence, [(first, ranks[sequence])]).append((payload, rank))
+    for sequence, pairs in several.items():
+        endings[sequence], ranks[sequence] = zip(*pairs, strict=True)
+    return [errors.get(sequence, ending) for sequence, ending in endings.items()], ranks
 
 
 def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:

@@ -2,17 +2,19 @@
 
 Each stage object takes a batch of events and returns the events for the next stage. It marks a failed event by setting
 the event's error. It adds its database writes to a `Changes` object, which `StreamSender` commits.
+
+A stage that runs out of time postpones its remaining events, which it also marks through their errors.
 """
 
 from __future__ import annotations
 
-import re
+import threading
 import time
 import zlib
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, compress, filterfalse
+from itertools import chain, compress, filterfalse, takewhile
 from math import inf
 from operator import ne, not_
 from typing import Any, Callable, Sequence, TypeVar
@@ -23,10 +25,11 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import JobChanged, LateEvent, MessageFailed, PalmError
 from palm.named_jobs.progress import Ending, Inputs, Progress
-from palm.named_jobs.records import pack, results_of, unpack
+from palm.named_jobs.ranks import Name
+from palm.named_jobs.records import escape_for_storage, pack, results_of, unpack
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.streams.events import Events, Indexes, pick, where
+from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, where
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable
@@ -42,6 +45,9 @@ Value = TypeVar("Value")
 STATE_OVERHEAD_BYTES = 100
 """The approximate memory overhead of holding one key's state, in addition to the size of the state's value."""
 
+POLL_INTERVAL_S = 0.1
+"""How often a stateless stage looks at the clock while it waits for results."""
+
 NO_WINDOW = "no window"
 """The journal stores a description of each stateful stage's windows. A keyed stage has no windows, so this placeholder
 is stored for it.
@@ -56,12 +62,15 @@ class Changes:
 
     writes: list[Callable[[Transaction], None]] = field(default_factory=list)
     size_bytes: int = 0
+    patience_s: float = inf
+    """How long each stage may work on the batch before it postpones the remaining events."""
 
 
 class StatelessStages:
     """Consecutive stateless stages, to which events are sent as ordinary messages.
 
-    `index` is the position of the first of these stages in the job's route.
+    `index` is the position of the first of these stages in the job's route. A message cannot be called back, so a
+    postponed event stays in flight, and a later batch collects its result.
     """
 
     def __init__(self, job: SenderContext, index: int, route: Route) -> None:
@@ -69,17 +78,52 @@ class StatelessStages:
         self.gives = job.send(route, Inputs((), (), ()))[1]
         self._job = job
         self._route = route
+        self._sent: set[Name] = set()
+        self._endings: dict[Name, Ending] = {}
+        self._turn = threading.Lock()
+        """Lets one batch be in flight at a time, because each has the job's whole `window`."""
 
     def process(self, events: Events, changes: Changes) -> Events:
-        indexes, lines = range(len(events)), [sequence or 0 for sequence in events.sequences]
-        records = dict(enumerate(map(lines_later, events.records, lines)))
-        inputs = Inputs(indexes, events.ids_at(indexes), events.payloads, events.forms_at(indexes), records)
+        ids = events.ids_at(range(len(events)))
+        names = list(zip(events.sequences, map(escape_for_storage, ids), strict=True))
         self._job.shared.set_preparing(False)
-        endings, self.gives = self._job.send(self._route, inputs)
+        if new := where([name not in self._sent for name in names]):
+            self._sent.update(names)
+            self._job.shared.spawn("sender", partial(self._send, pick(names, new), _inputs_of(events.select(new))))
+        finished = names[: self._wait(names, time.monotonic() + changes.patience_s)]
+        self._sent.difference_update(finished)
+        endings = [*map(self._endings.pop, finished), *[POSTPONED] * (len(names) - len(finished))]
         events.errors = [ending if isinstance(ending, PalmError) else None for ending in endings]
         results: Results = [() if isinstance(ending, PalmError) else ending for ending in endings]
         _restore_digits(self._job, self.index + len(self._route) - 1, events, results)
         return _next_events(events, results)
+
+    def _send(self, names: Sequence[Name], inputs: Inputs) -> None:
+        unfinished = dict(enumerate(names))
+
+        def on_endings(indexes: Sequence[int], endings: list[Ending]) -> None:
+            self._endings.update(zip(map(unfinished.pop, indexes), endings, strict=True))
+
+        with self._turn:
+            self.gives = self._job.send_each(self._route, inputs, on_endings)
+        self._endings.update(dict.fromkeys(unfinished.values(), ()))  # these have no result
+
+    def _wait(self, names: list[Name], stop_at: float) -> int:
+        """Wait for all the events, or after `stop_at` for the first whole source messages. Returns their number."""
+        while not self._job.shared.wait(lambda: all(map(self._endings.__contains__, names)), POLL_INTERVAL_S):
+            if time.monotonic() > stop_at:
+                count = len(list(takewhile(self._endings.__contains__, names)))
+                while 0 < count < len(names) and names[count][0] == names[count - 1][0] is not None:
+                    count -= 1
+                if count:
+                    return count
+        return len(names)
+
+
+def _inputs_of(events: Events) -> Inputs:
+    indexes, lines = range(len(events)), [sequence or 0 for sequence in events.sequences]
+    records = dict(enumerate(map(lines_later, events.records, lines)))
+    return Inputs(indexes, events.ids_at(indexes), events.payloads, events.forms_at(indexes), records)
 
 
 class KeyedStage:
@@ -94,8 +138,7 @@ class KeyedStage:
         job.read(partial(self._server.check_shape, NO_WINDOW))
 
     def process(self, events: Events, changes: Changes) -> Events:
-        self.classify(events, range(len(events)))
-        results = self._server.apply(events, where(events.keys), None, changes)
+        results = self._server.apply(events, self._server.ready_events(events, changes), None, changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
         _restore_digits(self._job, self.index, events, results)
         return _next_events(events, results)
@@ -105,7 +148,7 @@ class WindowedStage:
     """A stage of a stream that calls a function of a `WindowedServer`.
 
     A window closes when the watermark (see `Watermarks`) reaches the window's end. Its per-key states stay in the
-    journal until `closed_results` archives them in batches. The watermark can depend on the clock, so every advance is
+    journal until `archive` moves them, in batches. The watermark can depend on the clock, so every advance is
     committed before the results that it releases leave the stage.
 
     A replay or a reset of the watermark reopens windows. A reopened window continues from its archived value.
@@ -142,13 +185,36 @@ class WindowedStage:
         job.read(self._load_watermarks)
 
     def process(self, events: Events, changes: Changes) -> Events:
+        watermarks, indexes = self._watermarks, self._server.ready_events(events, changes)
+        horizon = self._horizon.judge(pick(events.times_us, indexes), watermarks.highest, time.time())
+        before = watermarks.by_partition.copy()
+        windows, late_ends = self._assign_windows(events, indexes, *horizon)
+        self._server.apply(events, where(windows), windows, changes, self._reopened_until)
+        for index, end in late_ends.items():
+            if events.errors[index] is None:
+                events.errors[index] = self._late_error(
+                    events.id_at(index), events.times_us[index], end, len(windows[index])
+                )
+        if POSTPONED in events.errors:
+            # The events after a postponed one must not make it late, so they advance the watermark when it resumes.
+            done = bisect_left(indexes, events.errors.index(POSTPONED))
+            watermarks.by_partition = before
+            self._assign_windows(events, indexes[:done], *horizon)
+            for index in indexes[done:]:
+                events.errors[index] = events.errors[index] or POSTPONED_COUNTED
+        watermarks.on_events(time.monotonic())
+        changes.writes.append(self._save_watermarks())
+        self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
+        return Events()
+
+    def _assign_windows(
+        self, events: Events, indexes: Indexes, clock_limit_us: float, may_advance: bool
+    ) -> tuple[list[Sequence[StateKey]], dict[int, int]]:
+        """Advance the watermarks of the partitions over these events. Returns the open windows of every event, and for
+        each late event the end of the first window that it has missed.
+        """
         ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
         by_partition, combined = watermarks.by_partition, watermarks.combined
-        self.classify(events, range(len(events)))
-        indexes = where(events.keys)
-        clock_limit_us, may_advance = self._horizon.judge(
-            pick(events.times_us, indexes), watermarks.highest, time.time()
-        )
         windows: list[Sequence[StateKey]] = [()] * len(events)
         late_ends: dict[int, int] = {}
         for index in indexes:
@@ -166,21 +232,12 @@ class WindowedStage:
                 windows[index] = tuple([(end, key) for end in ends if end > watermark])
                 if ends[0] <= watermark:
                     late_ends[index] = ends[0]
-            else:
+            elif counted != ALL_WINDOWS:
                 windows[index] = [(end, key) for end in ends[: len(ends) - counted]]
                 self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
             if time_us - late_us > own and may_advance:
                 by_partition[partition] = time_us - late_us
-        self._server.apply(events, where(windows), windows, changes, self._reopened_until)
-        for index, end in late_ends.items():
-            if events.errors[index] is None:
-                events.errors[index] = self._late_error(
-                    events.id_at(index), events.times_us[index], end, len(windows[index])
-                )
-        watermarks.on_events(time.monotonic())
-        changes.writes.append(self._save_watermarks())
-        self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
-        return Events()
+        return windows, late_ends
 
     @property
     def is_held_back(self) -> bool:
@@ -220,17 +277,21 @@ class WindowedStage:
             self.has_open_windows = True
             self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
 
-    def closed_results(self, limit: int, changes: Changes) -> Events:
-        """Return up to `limit` results of closed windows, ordered by window and key, and archive their states."""
-        table = self._server.table
-        rows = self._server.read(partial(table.page, limit=limit, until=self._watermarks.combined))
+    def closed_windows(self, limit: int) -> list[tuple[int, bytes, bytes]]:
+        """Return the end, key and value of up to `limit` closed windows, ordered by window and key."""
+        rows = self._server.read(partial(self._server.table.page, limit=limit, until=self._watermarks.combined))
         self.has_closed_windows = len(rows) == limit
-        if rows:
-            changes.writes.append(partial(table.archive, rows=rows, now=time.time()))
-            changes.size_bytes += sum(len(value) for _, _, value in rows)
+        return rows
+
+    def results_of(self, rows: list[tuple[int, bytes, bytes]]) -> Events:
         events, results = Events(), [self._window_result(*row) for row in rows]
         events.add([None] * len(rows), [id for id, _ in results], [payload for _, payload in results])
         return events
+
+    def archive(self, rows: list[tuple[int, bytes, bytes]], changes: Changes) -> None:
+        """Mark the first of the closed windows as emitted."""
+        changes.writes.append(partial(self._server.table.archive, rows=rows, now=time.time()))
+        changes.size_bytes += sum(len(value) for _, _, value in rows)
 
     def _advance_to(self, watermark_us: int) -> None:
         size, step, before = self.window.size_us, self.window.step_us, self._watermarks.combined
@@ -290,12 +351,6 @@ class WindowedStage:
         )
 
 
-def windows_counted_in(error: LateEvent) -> int:
-    """Return the number of windows in which a late event has been counted, which the journal has only in this text."""
-    match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
-    return int(match[1]) if match else 0
-
-
 class _StatefulServer:
     """The code that keyed and windowed stages share for sending requests to the server and for accessing stored
     state.
@@ -313,16 +368,28 @@ class _StatefulServer:
         self._states: States = {}
         """The states of the previous batch, whose commit may still be in progress."""
 
-    def classify(self, events: Events, indexes: Indexes) -> None:
+    def ready_events(self, events: Events, changes: Changes) -> Indexes:
+        """Classify the events, and return the indexes of those that can be applied now."""
+        self.classify(events, range(len(events)), changes.patience_s)
+        if all(events.keys):
+            return range(len(events))
+        # An event whose key is still unknown may have the key of any later one.
+        unknown = (index for index, key in enumerate(events.keys) if not key and events.errors[index] is None)
+        stop = next(unknown, len(events))
+        events.postpone(range(stop, len(events)))
+        return where(events.keys[:stop])
+
+    def classify(self, events: Events, indexes: Indexes, patience_s: float) -> None:
         """Ask the server for the keys and times of the events at `indexes`, unless that has been done. Afterwards, each
-        of them has either a key or an error.
+        of them has either a key or an error, unless `patience_s` was too short.
         """
         keys = pick(events.keys, indexes)
         if any(keys) or any(pick(events.errors, indexes)):
             indexes = [index for index in pick(indexes, where(list(map(not_, keys)))) if events.errors[index] is None]
         for index, form in zip(indexes, events.forms_at(indexes), strict=False):
             events.payloads[index] = convert(events.payloads[index], StringForm(form), self._takes)
-        self._sender.classify(events, indexes)
+            events.forms[index] = StringForm.OTHER  # an event that is classified again must not be converted again
+        self._sender.classify(events, indexes, patience_s)
 
     def apply(
         self,
@@ -338,7 +405,7 @@ class _StatefulServer:
         if new := sorted(filterfalse(self._states.__contains__, before)):
             before.update(zip(new, self._load(new, reopened_until), strict=True))
         self._states = after = before.copy()
-        results = self._sender.apply(events, indexes, after, windows)
+        results = self._sender.apply(events, indexes, after, windows, changes.patience_s)
         types = self._job.shared.types
         if windows and self._has_json_windows and types.is_untyped_stage(self._index, is_windowed=True):
             _restore_window_digits(events, windows, before, after, types.source)
@@ -428,7 +495,8 @@ def _next_events(events: Events, results: Results) -> Events:
         ]
         payloads = list(chain.from_iterable(groups))
     next_events = Events()
-    next_events.add(pick(events.sequences, origins), ids, payloads, pick(events.records, origins))
+    sequences, records = pick(events.sequences, origins), pick(events.records, origins)
+    next_events.add(sequences, ids, payloads, records, ranks=pick(events.ranks, origins))
     return next_events
 
 

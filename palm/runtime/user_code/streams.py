@@ -122,7 +122,7 @@ class _Call:
         self.max_payload_bytes: int = cast(Any, work.invocation).router.limit  # `Invocation` imports this module
         self._work = work
         self._began_at = work.now()
-        self._stop_at = self._began_at + budget_ns
+        self._stop_at = self._began_at + min(budget_ns, request.budget_ns or budget_ns)
 
     def events(self) -> Iterator[int]:
         """Yield the index of each event to handle. An event is counted as handled when the caller advances the

@@ -16,7 +16,7 @@ def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
     )
     seen = []
 
-    def apply(events, indexes, states, windows):
+    def apply(events, indexes, states, windows, patience_s):
         seen.append(list(states.values()))
         states.update({b"a": b"2", b"b": None})
         return [()] * len(events)

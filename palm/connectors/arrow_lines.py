@@ -1,0 +1,78 @@
+"""Converts JSON Lines to an Arrow table with pyarrow's own parser, which is several times as fast as `to_array`.
+
+That parser rounds numbers and reads a date as a time. It is therefore used only for flat rows, and its result only if
+every value is plainly of its column's type. Import this module only after `import_pyarrow` has succeeded.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pyarrow.compute
+import pyarrow.json
+
+from palm.named_jobs.row_values import has_long_number
+from palm.payloads.column_types import ColumnType, kind_of
+
+_NATIVE_KINDS = {
+    pyarrow.null(): "", pyarrow.bool_(): "bool", pyarrow.int64(): "int64", pyarrow.float64(): "double",
+    pyarrow.string(): "string",
+}  # fmt: skip
+_DATE = r"[1-9]\d{3}-\d\d-\d\d"
+
+
+def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
+    """Return the table, or None if a row needs more care or may not fit the schema."""
+    declared = types if isinstance(types, dict) else {"value": types}
+    patterns = [_pattern_of(field, declared.get(field.name)) for field in schema]
+    if not patterns or None in patterns or (pyarrow.float64() in schema.types and _may_be_rounded(lines)):
+        return None
+    as_read = pyarrow.schema(
+        field.with_type(pyarrow.string()) if pattern else field for field, pattern in zip(schema, patterns, strict=True)
+    )
+    try:
+        table = pyarrow.json.read_json(
+            pyarrow.BufferReader(lines),
+            pyarrow.json.ReadOptions(use_threads=False, block_size=len(lines) + 1),
+            pyarrow.json.ParseOptions(as_read, unexpected_field_behavior="error"),
+        )
+        return table.cast(schema) if all(map(_is_plain, table.columns, patterns)) else None
+    except pyarrow.ArrowException:
+        return None
+
+
+def _pattern_of(field: Any, column_type: ColumnType) -> str | None:
+    """Return the pattern of a column's strings, "" if JSON has the column's type, or None for any other column."""
+    kind = kind_of(column_type)
+    if field.metadata:  # text for values of any type
+        return None
+    if field.type in _NATIVE_KINDS:
+        return "" if column_type in (None, _NATIVE_KINDS[field.type]) else None
+    if kind == "decimal" and pyarrow.types.is_decimal(field.type):
+        whole, fraction = field.type.precision - field.type.scale, field.type.scale
+        return rf"-?0?\d{{0,{whole}}}(\.\d{{0,{fraction}}})?"
+    if kind == "timestamp" and pyarrow.types.is_timestamp(field.type) and "[ns" not in str(column_type):
+        return rf"{_DATE}[T ]\d\d:\d\d:\d\d(\.\d{{1,6}})?(Z|[-+]\d\d:\d\d)?"
+    return _DATE if kind == "date32" and field.type == pyarrow.date32() else None
+
+
+def _may_be_rounded(lines: bytes) -> bool:
+    """Whether the rows may have a number with more digits than its float."""
+    if not has_long_number(lines):
+        return False
+    try:
+        return _encode_lines(_decode_lines(lines)) != lines
+    except (ValueError, RecursionError):
+        return True
+
+
+def _is_plain(column: Any, pattern: str | None) -> bool:
+    if pattern:
+        return pyarrow.compute.all(pyarrow.compute.match_substring_regex(column, f"^{pattern}$")).as_py() is not False
+    if column.type == pyarrow.float64():  # a larger one may have been an integer
+        return bool((pyarrow.compute.max(pyarrow.compute.abs(column)).as_py() or 0) < 2**53)
+    return True
+
+
+_decode_lines, _encode_lines = msgspec.json.Decoder().decode_lines, msgspec.json.Encoder().encode_lines

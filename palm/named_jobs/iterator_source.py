@@ -1,0 +1,153 @@
+"""`IterableSource`, the source for an iterable that can only be read from the beginning, such as a generator.
+
+A generator may block for any length of time between two items, and may hold a connection that works on only one thread.
+It therefore gets a thread of its own, on which it is skipped, read and closed. That thread puts each item in a buffer
+at once, and `read` takes whatever is there.
+"""
+
+from __future__ import annotations
+
+import inspect
+import zlib
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Iterable, Iterator
+
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.errors import JobChanged
+from palm.named_jobs.connector import Batch, Connector
+from palm.named_jobs.records import Snapshot, encode_payloads
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.marks import remove_marks
+
+if TYPE_CHECKING:
+    from palm.named_jobs.shared_state import SharedState
+
+BATCH_RECORDS = 2048
+BATCH_BYTES = 1 << 20
+BATCH_WAIT_S = 0.02
+"""How long `read` waits for more items once it has one."""
+IDLE_WAIT_S = 1.0
+"""How long `read` waits for the first item. Between reads, the job looks for messages to retry."""
+
+
+class IterableSource(Connector):
+    """A source whose position consists of the number of items read so far and a checksum of those items."""
+
+    def __init__(self, items: Iterable[Any]) -> None:
+        self._items = items
+        self._count = self._checksum = 0
+        self._buffer: list[Any] = []
+        self._buffer_bytes = 0
+        self._error: Exception | None = None
+        self._has_skipped = self._is_wanted = self._has_ended = False
+
+    def describe(self) -> str:
+        return "an iterator"
+
+    def check_finished(self, position: list[int] | None) -> None:
+        """Raise JobChanged unless the iterable has exactly the items that a finished job has read."""
+        if not self._has_ended:
+            with self._iterating() as iterator:
+                self._skip(iterator, position, is_end=True)
+
+    def start(self, shared: SharedState, position: list[int] | None, is_read: bool) -> None:
+        """Start the iterator's thread, and wait until it has skipped the items that earlier runs have read. If those
+        have changed, the job stops with JobChanged.
+        """
+        self._shared = shared
+        if is_read:
+            self.check_finished(position)
+            return
+        shared.spawn("iterator", partial(self._iterate, position))
+        shared.wait(lambda: self._has_skipped)
+
+    def read(self, position: list[int] | None) -> Batch | None:
+        shared = self._shared
+        with shared.changed:
+            if not self._is_wanted:
+                self._is_wanted = True
+                shared.changed.notify_all()
+            shared.wait(lambda: self._buffer or self._is_over, IDLE_WAIT_S)
+            shared.wait(lambda: self._is_full or self._is_over, BATCH_WAIT_S)
+            if self._is_full:
+                shared.changed.notify_all()
+            items, self._buffer, self._buffer_bytes = self._buffer, [], 0
+            if items:
+                return Batch(items, [self._count, self._checksum])
+            if self._error is not None:  # only now, so that the earlier items are not lost
+                raise self._error
+            return None if self._has_ended else Batch([], position)
+
+    def ack(self, position: list[int]) -> None:
+        """Do nothing, because a restarted job iterates from the beginning."""
+
+    @property
+    def _is_full(self) -> bool:
+        return len(self._buffer) >= BATCH_RECORDS or self._buffer_bytes >= BATCH_BYTES
+
+    @property
+    def _is_over(self) -> bool:
+        return self._has_ended or self._error is not None
+
+    # -- the iterator's thread ----------------------------------------------------------------------------------------
+
+    def _iterate(self, position: list[int] | None) -> None:
+        shared = self._shared
+        with self._iterating() as iterator:
+            self._skip(iterator, position, is_end=False)
+            with shared.changed:
+                self._has_skipped = True
+                shared.changed.notify_all()
+            shared.wait(lambda: self._is_wanted)  # a run that fails to start must not use up any item
+            try:
+                self._fill_buffer(iterator)
+            except Exception as error:  # raised by `read`
+                self._error = error
+        with shared.changed:
+            self._has_ended = self._error is None
+            shared.changed.notify_all()
+
+    def _fill_buffer(self, iterator: Iterator[Any]) -> None:
+        shared = self._shared
+        for item in iterator:
+            record, payload = (item, item) if type(item) is bytes else _snapshot_of(item)
+            with shared.changed:
+                self._add(payload)
+                self._buffer.append(record)
+                self._buffer_bytes += len(payload)
+                if len(self._buffer) == 1 or self._is_full or shared.is_stopping:
+                    shared.changed.notify_all()
+                    shared.wait(lambda: not self._is_full)
+
+    @contextmanager
+    def _iterating(self) -> Iterator[Iterator[Any]]:
+        iterator = iter(self._items)
+        try:
+            yield iterator
+        finally:
+            # The garbage collector would run its `finally` blocks on any thread. One that has not begun is still good.
+            if inspect.isgenerator(iterator) and inspect.getgeneratorstate(iterator) == inspect.GEN_SUSPENDED:
+                iterator.close()
+
+    def _skip(self, iterator: Iterator[Any], position: list[int] | None, *, is_end: bool) -> None:
+        count, checksum = position or (0, 0)
+        self._count = self._checksum = 0
+        for item in islice(iterator, count + is_end):
+            self._add(item if type(item) is bytes else _snapshot_of(item)[1])
+        if (self._count, self._checksum) != (count, checksum):
+            raise JobChanged(f"the first {count} items of the iterator differ from those that the job already read")
+        self._has_ended = is_end
+
+    def _add(self, payload: bytes) -> None:
+        self._count += 1
+        self._checksum = zlib.crc32(payload, self._checksum + len(payload) & 0xFFFFFFFF)
+
+
+def _snapshot_of(item: Any) -> tuple[Snapshot | Unreadable, bytes]:
+    """Encode an item before its generator continues. Also returns the bytes that count for the checksum."""
+    [payload], type_code, reasons = encode_payloads([item], PAYLOAD_CEILING_BYTES)
+    if reasons:
+        return Unreadable(reasons[0], payload), remove_marks(payload)
+    return Snapshot(item.copy() if type(item) is dict else item, payload, type_code), remove_marks(payload)

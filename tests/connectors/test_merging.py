@@ -1,0 +1,87 @@
+"""The final merge of a single output file: its quick paths change no value or type, and it reports its progress."""
+
+from __future__ import annotations
+
+import io
+import logging
+import time
+
+import pyarrow.parquet
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from palm import Files
+from palm.connectors import merge_progress, writers
+from palm.connectors.csv_writer import CsvWriter, NewColumn
+from palm.connectors.parquet_writer import choose_schema, write_parquet
+from palm.named_jobs.jobs import find_job
+from palm.named_jobs.row_values import decode_result, typed_column, typed_value
+from palm.payloads.declared import StringForm
+from tests.support.examples import scaled
+from tests.support.rare_states import reach
+
+CELLS = {
+    "int64": ["1", "-7", "9007199254740993", "9223372036854775808", "1.5", '"1"'],
+    "double": ["1.5", "0.30000000000000004", "2", "1e22", "9007199254740993", "0.1234567890123456789", '"NaN"'],
+    "decimal": ['"1.50"', '"-0.25"', '"12.5"', '"0.125"', '"1E+3"', "1.10", '"NaN"', '""'],
+    "string": ['"a"', '"\\u00e9\\n"', '"2024-01-02"', "1", "[1]"],
+    "bool": ["true", "false", "1"],
+    "date32": ['"2024-01-02"', '"0001-01-01"', '"2024-02-30"', '"2024-01-02T03:04:05"'],
+    "timestamp": [
+        '"2024-01-02T03:04:05"', '"2024-01-02 03:04:05.25"', '"2024-01-02T03:04:05+05:30"', '"2024-01-02T03:04:05Z"',
+        '"2024-01-02"', '"2024-01-02T03:04:05.123456789"',
+    ],
+}  # fmt: skip
+"""For each type, two usual cells in JSON, followed by cells that a quick path could misread."""
+
+
+@st.composite
+def columns(draw):
+    kind = draw(st.sampled_from(list(CELLS)))
+    first, later = st.sampled_from(CELLS[kind][:2]), st.sampled_from([*CELLS[kind], "null"])
+    return draw(st.sampled_from([kind, kind, None])), [draw(first), *draw(st.lists(later, min_size=1, max_size=2))]
+
+
+@pytest.mark.reaches("one pass", "a later row needs another schema")
+@settings(max_examples=scaled(800))
+@given(columns())
+def test_parquet_file_is_the_same_as_one_that_is_written_value_by_value(column):
+    column_type, cells = column
+    types, lines = {"a": column_type}, [b'{"a":%b}\n' % cell.encode() for cell in cells]
+    rows = [decode_result(line, StringForm.OTHER, types) for line in lines]
+    values = [row["a"] for row in rows]
+    assert repr(typed_column(values, column_type)) == repr(typed_value(values, [column_type]))
+    write_parquet(expected := io.BytesIO(), choose_schema([(rows, types)]), [(rows, types)])
+
+    parts = [lambda line=line: io.BytesIO(line) for line in lines]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(writers, "_SAMPLE_BATCHES", 1)
+        try:
+            writers.write_file(file := io.BytesIO(), "parquet", parts, types=types, csv=CsvWriter(), may_restart=True)
+            reach("one pass")
+        except NewColumn:
+            writers.write_file(file := io.BytesIO(), "parquet", parts, types=types, csv=CsvWriter())
+            reach("a later row needs another schema")
+    assert content_of(file) == content_of(expected)
+
+
+def content_of(file) -> tuple:
+    table = pyarrow.parquet.read_table(file)
+    return table.schema[0], table.schema[0].metadata, repr(table.to_pylist())  # NaN is not equal to itself
+
+
+def test_long_merge_reports_its_progress_in_the_log_and_the_journal(sim, simulated, monkeypatch, caplog):
+    class Watch(logging.Handler):
+        def emit(self, record):
+            with sim.journal.transaction(read_only=True) as tx:
+                stored.append(find_job(tx, "palm", "job", sim.journal.now()).merging)
+
+    stored, path = [], sim.folder / "out.txt"
+    monkeypatch.setattr(merge_progress, "REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr(merge_progress.log, "handlers", [Watch()])
+    with caplog.at_level(logging.INFO, merge_progress.log.name):
+        simulated.run("job", (time.sleep(10) or word for word in "ab"), "letters.shout", into=Files(path))
+    assert [text.rpartition(": ")[2] for text in caplog.messages if "merging" in text] == ["0%", "50%", "done"]
+    assert stored == ["", f"merging {path}: 0%", f"merging {path}: 50%"]
+    assert simulated.named_jobs.info("job").merging == ""
