@@ -88,8 +88,8 @@ def _check(args: argparse.Namespace) -> int:
 
     if args.settings:
         os.environ["DJANGO_SETTINGS_MODULE"] = args.settings
-    if args.junit:  # an earlier report must not stand for a check that does not get as far as writing its own
-        args.junit.unlink(missing_ok=True)
+    if args.junit and args.junit.is_file() and not args.junit.is_symlink():
+        args.junit.unlink()  # or it would stand for a check that does not get as far as writing its own
 
     guard, terminal = Guard(), sys.stderr
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):

@@ -105,6 +105,12 @@ def test_counter_that_is_copied_is_no_id(check_code):
     assert check_code(code, *RACE).stdout.startswith("error: race in add")
 
 
+@pytest.mark.long
+def test_wrong_answer_of_a_function_that_has_written_is_not_excused_as_busy(check_code):
+    code = JOBS.replace("        return (", "        self.store.put('seen', b'')\n        return (")
+    assert 'extra:   result status {}: "processing"' in check_code(code, "--max-runs=70").stdout
+
+
 def test_explanation_names_the_lines_in_a_library(check_code, tmp_path):
     (library := tmp_path / "site-packages").mkdir()
     (library / "tally.py").write_text("def add(store):\n    n = store.get('n') or b''\n    store.put('n', n + b'x')\n")

@@ -29,8 +29,8 @@ def delegate(context, order_id: int):
     extend.enqueue(order_id)
 
 @task
-def rename(name: str):
-    Order.objects.update(item=name)
+def find(name: str):
+    Order.objects.get(item=name)
 """
 SERVER = """
 import django
@@ -93,6 +93,14 @@ def test_task_of_another_backend_is_not_checked(check_shop, tmp_path):
         settings.write(DUMMY)
     done = check_shop("shop.racy", "--max-runs=8")
     assert "shop.racy.extend did not run" in done.report["not_checked"]["delegate"], done.stdout + done.stderr
+    assert done.report["examples"]["find"].endswith("""{"name": "a"}'"""), "it took a migration's name"
+
+
+@pytest.mark.long
+def test_mistake_in_the_seed_rows_is_named(check_shop, tmp_path):
+    (tmp_path / "seed.py").write_text(SEED.replace('"rope"', "None"))
+    done = check_shop("shop.tasks")
+    assert done.returncode == 2 and "NOT NULL" in done.stderr
 
 
 @pytest.mark.long

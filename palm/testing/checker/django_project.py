@@ -132,21 +132,28 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
                 sim.real_io.versions.ignore(f"{database}{suffix}")
         close_connections()
 
-    migrates = True
-    try:
+    def rehearse(*, migrates: bool) -> None:
         with Simulation() as sim, guard.serving(sim):
             for connection in connections.all():
-                if connection.vendor == "sqlite":
+                if migrates and connection.vendor == "sqlite":
                     _migrate(connection.alias)
             close_connections()
-            migrated = guard.save_files()
-            prepare(sim, migrates=True)
+            files = guard.save_files()
+            prepare(sim, migrates=migrates)
             start_workers(sim)  # this changes some settings for good, which all runs must see
-        guard.keep_files(migrated)
+        guard.keep_files(files)
+
+    migrates = True
+    try:
+        rehearse(migrates=True)
     except Exception as error:  # whatever a migration or the set-up function raises is shown as one error
-        if setup is None:
-            raise BadRequest(f"the project's migrations fail: {describe_error(error)}") from error
         migrates = False
+        try:
+            if setup is None:
+                raise
+            rehearse(migrates=False)
+        except Exception:  # the first error is the likelier cause
+            raise BadRequest(f"the database cannot be prepared: {describe_error(error)}") from error
 
     @wraps(setup or prepare)
     def prepare_with_workers(sim: Simulation) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import permutations
 
-from palm.sim.timeline.model import RETURN
+from palm.sim.timeline.model import RETURN, Execution
 from palm.sim.timeline.races import likeliest_race
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.calls import Call, Workload
@@ -17,6 +18,7 @@ from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
+from palm.testing.checker.unreached import own_lines
 from palm.testing.explorer.injector import Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
 
@@ -28,6 +30,7 @@ the times at which those runs begin. A fault can delay a call by minutes, so thi
 """
 MAX_ID_SOURCES = 6
 """How many counters of a workload are studied. Each takes a run."""
+_WRITTEN = re.compile(r"|OK|True|BEGIN|COMMIT|[1-9]\d* rows?.*|(INSERT 0|UPDATE|DELETE) [1-9]\d*")
 _MESSAGE_KINDS = ("mail", "http", "redis")
 _SERIAL = Script(is_serial=True)
 _UNDECIDED = ("FateUnknown", "DeadLettered")
@@ -75,7 +78,10 @@ class Oracle:
         self._is_confirmed = False
         self._unstudied = sources_in((step for one in self._plain for step in one.effects), self._plain[0].redis_urls)
         executions = [execution for trial in self._plain for execution in trial.executions]
-        self._writers = {one.function.partition(".")[2] for one in executions if any(step.writes for step in one.steps)}
+        self._writes: dict[str, set[Hashable]] = defaultdict(set)
+        """For each function, the places at which it writes in serial runs."""
+        for execution in executions:
+            self._writes[execution.function].update(own_lines(step) for step in execution.effects if step.writes)
         self._concurrent = Script(has_tasks=any(map(is_task, executions)))
         if len(workload.calls) > 1 and self._concurrent.has_tasks:
             deferring = replace(_SERIAL, defers_tasks=True)
@@ -111,9 +117,10 @@ class Oracle:
         if not _is_error(verdict):
             return verdict
         # The server may only have been busy, or may repair the damage later.
-        self._confirm_masks()
-        script = replace(self._concurrent, is_patient=True, must_retry=partial(self._is_declined, has_fault))
+        script = replace(self._concurrent, is_patient=True, must_retry=partial(self._is_declined, has_fault, trial))
         patient = self._trials.run(self._workload, trial.run.plan, script)
+        if _is_error(self._judge(patient, has_fault)):
+            self._confirm_masks()
         verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
         if not _is_error(verdict):
             return verdict
@@ -125,8 +132,11 @@ class Oracle:
     def _is_rejected(self, has_fault: bool, answer: Answer) -> bool:
         return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
 
-    def _is_declined(self, has_fault: bool, answer: Answer) -> bool:
-        may_be_busy = not answer.error and (has_fault or answer.call.function in self._writers)
+    def _is_declined(self, has_fault: bool, trial: Trial, answer: Answer) -> bool:
+        """Whether a new answer can mean "busy". It cannot if the function has made all of its usual writes."""
+        function = f"{self._trials.subject.name}.{answer.call.function}"
+        made = [_sure_writes(execution) for execution in trial.executions if execution.function == function]
+        may_be_busy = not answer.error and (has_fault or any(self._writes[function] - writes for writes in made))
         return self._is_rejected(has_fault, answer) or (may_be_busy and self._is_new(answer))
 
     def _named(self, verdict: Verdict) -> Verdict:
@@ -278,6 +288,11 @@ class Oracle:
 
 def _is_error(verdict: Verdict | None) -> bool:
     return verdict is not None and verdict.is_error
+
+
+def _sure_writes(execution: Execution) -> set[Hashable]:
+    """Return the places at which an execution has written, leaving out those where a condition may have failed."""
+    return {own_lines(step) for step in execution.effects if step.kind != "http" and _WRITTEN.fullmatch(step.outcome)}
 
 
 def _state(facts: Iterable[Fact]) -> list[Fact]:

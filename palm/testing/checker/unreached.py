@@ -15,6 +15,7 @@ from functools import cache
 from types import CodeType, FrameType
 from typing import Any
 
+from palm.sim.timeline.model import Step
 from palm.sim.user_code.origin import SourceLine, current_message, is_importing
 from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
 from palm.testing.checker.writing_calls import Definition, definitions_in, may_write
@@ -83,8 +84,13 @@ def unreached_writes(executed: Executed, *, in_handlers: bool, only_evident: boo
     return sorted(lines, key=lambda line: (not is_user_file(line.file), line))
 
 
+def own_lines(step: Step) -> tuple[SourceLine | None, ...]:
+    """Return the place of a step, without the lines of frameworks, which differ between a first use and later ones."""
+    return step.source, *(line for line in step.stack if not _is_framework(line.file))
+
+
 @cache
-def is_framework(file: str) -> bool:
+def _is_framework(file: str) -> bool:
     folder = max((folder for folder in sys.path if file.startswith(f"{folder}/")), key=len, default="")
     package = file[len(folder) + 1 :].partition("/")[0].removesuffix(".py")
     return is_library(file) and package in FRAMEWORKS
@@ -92,7 +98,7 @@ def is_framework(file: str) -> bool:
 
 @cache
 def _is_traced(file: str) -> bool:
-    return is_user_file(file) or (is_library(file) and not is_framework(file))
+    return is_user_file(file) or (is_library(file) and not _is_framework(file))
 
 
 @cache

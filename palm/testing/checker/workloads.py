@@ -16,13 +16,12 @@ from typing import NamedTuple
 from palm.errors import BadRequest
 from palm.sim.timeline.model import Execution, Step
 from palm.sim.timeline.targets import targets_of
-from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.generated_ids import sources_in
 from palm.testing.checker.trials import Script, Trial, Trials, is_task
-from palm.testing.checker.unreached import is_framework
+from palm.testing.checker.unreached import own_lines
 from palm.testing.explorer.plan import Plan
 
 MAX_DEPTH = 3
@@ -246,12 +245,7 @@ def _has_equal_arguments(call: Call) -> bool:
 
 
 def _path_of(execution: Execution) -> Hashable:
-    return frozenset((step.source, *_own_lines(step)) for step in execution.effects)
-
-
-def _own_lines(step: Step) -> list[SourceLine]:
-    """Return the stack without the lines of drivers, which differ between a first request and later ones."""
-    return [line for line in step.stack if not is_framework(line.file)]
+    return frozenset(map(own_lines, execution.effects))
 
 
 def _data_of(effects: list[Step]) -> set[str]:
