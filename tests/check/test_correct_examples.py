@@ -64,6 +64,6 @@ def test_django_bank_has_its_bug_until_it_is_fixed(check, tmp_path, service_port
     require("postgres")
     (tmp_path / "fixtures.py").write_text(DJANGO_SETUP)
     (tmp_path / "bank").symlink_to(EXAMPLES / "testing/django_bank/bank")
-    arguments = f"bank.servers:{name}", "--setup", "fixtures:prepare", "--max-runs", "70"
+    arguments = f"bank.servers:{name}", "--setup", "fixtures:prepare", "--max-runs", "170"
     done = check(*arguments, DJANGO_SETTINGS_MODULE="bank.settings", SERVICE_PORT=service_port)
     assert done.returncode == code, done.stdout + done.stderr

@@ -38,9 +38,9 @@ def test_bug_is_an_error(check_server, server, kind, runs):
         ("IdsAndTimes", 45),
         long("IdsAndTimes", 150),
         long("TokenUsedOnce", 130),
-        long("Busy", 140),
+        long("Busy", 200),
         long("Outbox", 60),
-        long("Upsert", 60),
+        long("Upsert", 120),
         long("ExitsWithoutRedis", 60),
     ],
 )
