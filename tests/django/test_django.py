@@ -31,9 +31,11 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-def test_model() -> None:
+def test_model(tmp_path: Path) -> None:
     variables = {"PYTHONPATH": str(HERE.parents[1]), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
-    run_pytest(HERE.parents[1], "--noconftest", "-p", "tests.support.rare_states", str(HERE / "model.py"), **variables)
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = reaches\n")
+    options = "-c", "pytest.ini", "--noconftest", "-p", "tests.support.rare_states"
+    run_pytest(tmp_path, *options, str(HERE / "model.py"), **variables)
 
 
 def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytest_django(postgres_url: str) -> None:

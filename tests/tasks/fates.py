@@ -129,8 +129,9 @@ class Fates(Tasks):
         with suppress(JournalError):
             before = self.sample().tasks
             backlogs = on_table(self.client, TaskTable.backlogs)
-            if before != self.sample().tasks or self.query("SELECT 1 FROM palm_tasks WHERE holder IS NOT NULL"):
-                return
+            is_held = self.query("SELECT 1 FROM palm_tasks WHERE holder IS NOT NULL")
+            if is_held or any(backlog.dispatchers for backlog in backlogs):
+                return  # a worker is frozen, or has been restarted
             unfinished = [name for name in self.wishes if name in before and before[name].finished_at is None]
             if any(self.history._replayed(name, 0, self.now) for name in unfinished):
                 return  # a replay changes whose turn it is
@@ -142,8 +143,8 @@ class Fates(Tasks):
                 has_failed_parent = any(one not in before or before[one].error for one in order.parents)
                 if (info.start_by or self.now + 1) > self.now and not has_failed_parent:
                     expected["waiting"] += is_due and is_free
-                keys |= {info.key} - {None}
-            if expected["waiting"] and not any(backlog.dispatchers for backlog in backlogs):
+                    keys |= {info.key} - {None}
+            if expected["waiting"]:
                 reach("a task waits without a dispatcher")
             assert sum(backlog.waiting for backlog in backlogs) == expected["waiting"], f"wrong counts: {backlogs}"
 

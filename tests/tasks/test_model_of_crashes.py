@@ -101,9 +101,9 @@ def test_slow_task_survives_a_queue_of_tasks_that_crash_its_process() -> None:
     machine = CrashingTasks()
     with machine.exits:
         machine.start(seed=1, has_faults=False, instances=1)
-        machine.enqueue_task("pooled", 20)
-        for _ in range(4):
-            machine.enqueue_task("pooled", 8, crashes=True)
-        machine.sim.run(600)
-        errors = [type(machine.client.task(f"task {number}").info().error) for number in range(1, 6)]
-    assert errors == [type(None), *[palm.DeadLettered] * 4]
+        machine.enqueue_task("pooled", 40)
+        for _ in range(8):
+            machine.enqueue_task("pooled", 12, crashes=True)
+        assert machine.client.task("task 1").result(timeout=3600)
+        with pytest.raises(palm.DeadLettered, match="5 processes"):
+            machine.client.task("task 2").result(timeout=3600)
