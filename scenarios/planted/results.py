@@ -132,7 +132,12 @@ BUGS = (
         "core.client.reduction:Reduction.pop_finished_groups",
         disable_condition("is_busy"),
         "a group is completed while a part of it is still being folded",
-        {"reduce/two-rounds": "results", "reduce/reducer-restarts": "results"},
+        {
+            "reduce/two-rounds": "results",
+            "reduce/reducer-restarts": "results",
+            "reduce/mapper-restarts": "results",
+            "chaos/map-reduce": "results",
+        },
     ),
     # -- draining, deadlines and cancellation --------------------------------------------------------------------------
     Planted(
