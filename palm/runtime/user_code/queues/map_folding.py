@@ -24,8 +24,8 @@ from palm.wire.fold import encode_table, join_partitions
 MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
 """The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
 
-MIN_KEYS_TO_PARTITION = 32_768
-"""A smaller table is merged faster as a whole than in partitions."""
+MIN_KEYS_TO_PARTITION = 20_000
+"""A smaller table is merged faster as a whole. For a larger one, that would take tens of megabytes on one worker."""
 
 KeyFailed = Callable[[UserCodeError, bytes], bytes]
 """Returns the encoded error that replaces the value of a key."""
