@@ -62,7 +62,7 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
     enqueues: dict[str, list[float]] = {system: [] for system in systems}
     backlogs: dict[str, list[float]] = {system: [] for system in systems}
     with journal_folder() as folder, Fleet() as fleet:
-        server, etcd = _start_postgres(fleet, Path(folder)), fleet.registry()
+        server, etcd = start_postgres(fleet, Path(folder)), fleet.registry()
         for number, system in enumerate(systems * rounds):
             url, report = f"{server}/round{number}", Path(folder, f"round{number}")
             _execute(f"{server}/postgres", f"CREATE DATABASE round{number}")
@@ -148,7 +148,7 @@ def _drain(system: str, url: str, etcd: str, total: int, report: Path) -> float:
     return float(report.read_text())
 
 
-def _start_postgres(fleet: Fleet, folder: Path) -> str:
+def start_postgres(fleet: Fleet, folder: Path) -> str:
     """Start a server with its data in `folder`, and return its URL without a database name."""
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     if (initdb := shutil.which("initdb", path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))) is None:
