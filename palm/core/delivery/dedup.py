@@ -1,10 +1,39 @@
-"""The deduplication table, which lets a server run a message only once even if the message arrives several times."""
+"""The deduplication table, which lets a server run a message only once even if the message arrives several times.
+
+A client resends any message whose outcome it has not received, so a server must recognize a second copy. In a table,
+each message is in one of four states:
+
+    state     entered by                            a copy that arrives now
+    unknown   the start; `forget`, `evict` or       runs
+              `unmark_running`
+    running   `mark_running`, `mark_all_running`    is ignored
+    answered  `record_answer(s)`, `add_result`,     gets the cached outcome
+              `cancel`
+    ended     `advance` past its sequence number    is ignored, because the client has the outcome
+
+*Two representations.* One dict entry per message would take half of a fast server's CPU time. Consecutive messages in
+the same state are therefore stored as one range, whose `payloads` are empty while they are running. When one message
+needs individual treatment, its range is *expanded* into dict entries, and never becomes a range again.
+
+Invariants:
+
+- A message is in a range or in `_outcome_by_id`, never in both. So before you read the dicts, expand what you need:
+  `_outcomes_with` expands the ranges of some messages, and `_outcomes` and `_destinations` expand everything.
+- Ranges hold only successful results. Any other outcome expands its range.
+- An id is a sequence number, or a `Part` of a split message. A part sorts like its sequence number but is not equal to
+  it, so each part in the dicts must also be in `_parts`, where `advance` and `cancel` look for it.
+
+Most methods run for every message or batch. They test whether a container is empty before they call a helper, and leave
+loops over a batch to C functions such as `map` and `dict.update`.
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from itertools import compress, filterfalse, groupby, repeat, takewhile
-from typing import Any, Iterable, Mapping, NamedTuple, Sequence
+from itertools import compress, filterfalse, groupby, repeat
+from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
+
+from msgspec import Struct
 
 from palm.core.delivery.parts import (
     BranchRange,
@@ -21,6 +50,18 @@ from palm.core.delivery.parts import (
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges, bounds_of
 from palm.core.message import Header, Payload, Peer, Status, select_items
 
+_RUNNING: Final = None
+"""The outcome of a message that has not finished."""
+
+_NOT_RUNNING: Final = b""
+"""The default for looking up an outcome. With `dict.get`'s own default, an unknown message would seem to be running."""
+
+_FIRST_ATTEMPT = 1
+"""The delivery attempt of every message in a batch whose `attempts` is None."""
+
+_MAX_PYTHON_LOOP = 4
+"""The number of messages up to which `advance` removes them itself. A loop in C has a fixed cost to set up."""
+
 
 class Answer(NamedTuple):
     """The outcome of a message at one stage of its route. A server caches the outcome until the client reports that
@@ -31,12 +72,19 @@ class Answer(NamedTuple):
     status: int
 
 
+class _SentParts(Struct):
+    """A batch of parts that was forwarded to `peer`."""
+
+    highest_sequence: int
+    parts: Sequence[int]
+    peer: Peer
+
+
 class DedupTable:
     """Records which messages of one job and stage are running on this server instance, and caches the outcomes of
     finished messages.
 
-    A duplicate of a running message is ignored, and a duplicate of a finished message is answered from the cache. The
-    table also records the instance to which each result was forwarded, so that the client can be notified if that
+    The table also records the instance to which each result was forwarded, so that the client can be notified if that
     instance dies.
 
     The table drops all messages below the client's lowest unfinished sequence number (its watermark). The client's
@@ -75,12 +123,10 @@ class DedupTable:
         """
         self._ranges: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of consecutive messages in the same state, each with its results and the instance that received the
-        results. When one message of a range needs individual handling, the range is converted into entries of
-        `_outcome_by_id` and `_destination_by_id`. Read the per-message dicts through the properties `_outcomes` and
-        `_destinations`, which first convert all ranges into dict entries.
+        results.
         """
-        # The value is None while the message runs, the bare payload if it succeeded (which saves an object in the
-        # common case), and an Answer otherwise.
+        # The value is `_RUNNING`, or the bare payload if the message succeeded (which saves an object in the common
+        # case), or otherwise an Answer.
         self._outcome_by_id: dict[int, bytes | Answer | None] = {}
         self._destination_by_id: dict[int, Peer] = {}
         """The instance that each message's result was last sent to."""
@@ -100,10 +146,8 @@ class DedupTable:
         """Like `_ranges`, for the parts with each path. No range is added for a message that is in `_parts`, and the
         table never has both these and `_part_ranges`.
         """
-        self._sent_parts: list[tuple[int, Sequence[int], Peer]] = []
-        """The batches of parts that were forwarded, each with its highest sequence number and its destination. They are
-        moved to `_destination_by_id` only if a destination is looked up, which is rare.
-        """
+        self._sent_parts: list[_SentParts] = []
+        """Forwarded parts, which are moved to `_destination_by_id` only if a destination is looked up. That is rare."""
 
     @property
     def _outcomes(self) -> dict[int, bytes | Answer | None]:
@@ -131,22 +175,32 @@ class DedupTable:
         """Convert stored ranges of messages into one dict entry per message. If `sequences` is given, convert only the
         ranges that contain those messages.
         """
-        sequences = sequences and sequences_of(sequences)
+        if sequences:
+            sequences = sequences_of(sequences)
         for span in self._ranges.pop_overlapping(sequences):
-            self._outcome_by_id.update(zip(span.sequences, span.payloads or repeat(None), strict=False))
+            self._outcome_by_id.update(zip(span.sequences, span.payloads or repeat(_RUNNING), strict=False))
             if span.location is not None:
                 self._destination_by_id.update(dict.fromkeys(span.sequences, span.location))
-        for sequence in dict.fromkeys(self._part_ranges if sequences is None or not self._part_ranges else sequences):
-            for group, spans in self._part_ranges.pop(sequence, {}).items():
-                for span in spans:
-                    self._add_parts(parts_at(sequence, group, span.sequences), span.payloads)
+        # Ranges of parts have no location, because `_sent_parts` has their destinations.
+        if self._part_ranges:
+            wanted = self._part_ranges if sequences is None else sequences
+            for sequence in dict.fromkeys(wanted):  # a copy, because the loop removes entries
+                for group, spans in self._part_ranges.pop(sequence, {}).items():
+                    for span in spans:
+                        self._add_parts(parts_at(sequence, group, span.sequences), span.payloads)
         for path, spans in self._branch_ranges.items():
             for span in spans.pop_overlapping(sequences):
                 self._add_parts(items_at(span.sequences, path), span.payloads)
-        self._branch_ranges = {path: spans for path, spans in self._branch_ranges.items() if spans}
+        self._drop_empty_branches()
+
+    def _drop_empty_branches(self) -> None:
+        """Remove the paths without ranges, so that `_branch_ranges` is true only if it has something to expand."""
+        for path, spans in list(self._branch_ranges.items()):
+            if not spans.ranges:
+                del self._branch_ranges[path]
 
     def _add_parts(self, parts: Sequence[int], results: list[bytes]) -> None:
-        self._outcome_by_id.update(zip(parts, results or repeat(None), strict=False))
+        self._outcome_by_id.update(zip(parts, results or repeat(_RUNNING), strict=False))
         self.record_parts(parts)
 
     def __len__(self) -> int:
@@ -155,27 +209,32 @@ class DedupTable:
     def advance(self, watermark: int) -> None:
         """Forget all messages with a sequence number below `watermark`."""
         floor = self.floor
-        if watermark <= floor:
+        if watermark <= floor:  # an older batch may arrive after a newer one
             return
         self.floor = watermark
         if self._ranges.ranges:
             self._ranges.drop(range(watermark))
         if self._parts or self._part_ranges or self._branch_ranges or self._sent_parts:
             self._forget_parts(watermark)
+
+        # The watermark also passes messages that other instances ran, so iterate over whichever is shorter: the
+        # sequence numbers that it has passed, or the dict.
+        passed = watermark - floor
         if self.metadata:
-            is_sparse = watermark - floor > len(self.metadata)
-            _drop(
-                self.metadata,
-                [key for key in self.metadata if key < watermark] if is_sparse else range(floor, watermark),
-            )
+            if passed > len(self.metadata):
+                _drop(self.metadata, [sequence for sequence in self.metadata if sequence < watermark])
+            else:
+                _drop(self.metadata, range(floor, watermark))
         outcomes, destinations = self._outcome_by_id, self._destination_by_id
-        if watermark - floor > len(outcomes):
+        if passed > len(outcomes):
             ended: Sequence[int] = [sequence for sequence in outcomes if sequence < watermark]
         else:
             ended = range(floor, watermark)
-        if len(ended) > 4:
+
+        if len(ended) > _MAX_PYTHON_LOOP:
             _drop(outcomes, ended)
-            _drop(destinations, ended if destinations else ())
+            if destinations:
+                _drop(destinations, ended)
         else:
             for sequence in ended:
                 outcomes.pop(sequence, None)
@@ -193,7 +252,7 @@ class DedupTable:
     def record_metadata(self, metadata: Mapping[int, bytes]) -> None:
         """Store the metadata of individual messages until the client reports that those messages have ended."""
         self.metadata.update(metadata)
-        if min(metadata, default=self.floor) < self.floor:
+        if min(metadata, default=self.floor) < self.floor:  # `advance` has passed these, and would not remove them
             _drop(self.metadata, [sequence for sequence in metadata if sequence < self.floor])
 
     def mark_running(self, sequence: int) -> bool:
@@ -202,11 +261,14 @@ class DedupTable:
         """
         if sequence < self.floor or sequence in self._outcomes_with((sequence,)):
             return False
-        self._outcome_by_id[sequence] = None
+        self._outcome_by_id[sequence] = _RUNNING
         return True
 
     def is_new(self, sequence: int) -> bool:
-        """Whether the message is certainly not a duplicate, so that `mark_running` would succeed."""
+        """Whether the message is certainly not a duplicate, so that `mark_running` would succeed.
+
+        This is the fast path's check. It does not search the ranges, and returns False if there are any.
+        """
         return sequence >= self.floor and sequence not in self._outcome_by_id and not self._ranges.ranges
 
     def add_result(self, sequence: int, result: bytes) -> None:
@@ -217,33 +279,48 @@ class DedupTable:
 
     def mark_all_running(self, sequences: Sequence[int]) -> Sequence[int]:
         """Mark the messages as running, and return the indices of those that were not duplicates."""
-        if (
-            isinstance(sequences, range)
-            and sequences.start >= self.floor
-            and (not self._outcome_by_id or self._outcome_by_id.keys().isdisjoint(sequences))
-            and self._ranges.add(SequenceRange(sequences, [], None))
-        ):
-            return range(len(sequences))
+        # Best case: store the batch as ranges. `SequenceRanges.add` refuses a range that overlaps another.
+        if isinstance(sequences, range) and sequences.start >= self.floor:
+            is_in_dict = self._outcome_by_id and not self._outcome_by_id.keys().isdisjoint(sequences)
+            if not is_in_dict and self._ranges.add(SequenceRange(sequences, [], None)):
+                return range(len(sequences))
         if type(sequences) is BranchRange and self._add_branch_range(sequences):
             return range(len(sequences))
         if type(sequences) is PartRanges:
-            count = sum(len(one.positions) for one in takewhile(self._add_part_range, sequences.ranges))
-            others = self.mark_all_running(list(sequences[count:])) if count < len(sequences) else ()
-            return [*range(count), *map(count.__add__, others)] if others else range(count)
-        outcomes, marked = self._outcomes_with(sequences), dict.fromkeys(sequences)
+            return self._mark_part_ranges(sequences)
+
+        # Next best: update the dict in one step, if no message is known or occurs twice in the batch.
+        outcomes = self._outcomes_with(sequences)
+        marked = dict.fromkeys(sequences, _RUNNING)
         are_new = len(marked) == len(sequences) and outcomes.keys().isdisjoint(sequences)
         if are_new and min(sequences_of(sequences), default=0) >= self.floor:
             outcomes.update(marked)
             indices: Sequence[int] = range(len(sequences))
         else:
             indices = [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
-        if indices and isinstance(sequences[0], Part):
+        if indices and isinstance(sequences[0], Part):  # a batch never mixes parts and whole messages
             self.record_parts(select_items(sequences, indices))
         return indices
 
+    def _mark_part_ranges(self, parts: PartRanges) -> Sequence[int]:
+        """Store the ranges of parts up to the first that may have a duplicate, and the remaining parts one by one."""
+        stored = 0
+        for one in parts.ranges:
+            if not self._add_part_range(one):
+                break
+            stored += len(one.positions)
+        if stored == len(parts):
+            return range(stored)
+        new_in_rest = self.mark_all_running(list(parts[stored:]))
+        if not new_in_rest:
+            return range(stored)
+        return [*range(stored), *map(stored.__add__, new_in_rest)]
+
     def _add_part_range(self, parts: PartRange) -> bool:
         """Mark the parts as running. Returns False, and changes nothing, if any of them may be a duplicate."""
-        if parts.sequence < self.floor or parts.sequence in self._parts or self._branch_ranges:
+        if parts.sequence < self.floor:
+            return False
+        if parts.sequence in self._parts or self._branch_ranges:  # a duplicate there would not overlap a range here
             return False
         splits = self._part_ranges.setdefault(parts.sequence, {})
         return splits.setdefault(parts.group, SequenceRanges()).add(SequenceRange(parts.positions, [], None))
@@ -251,12 +328,13 @@ class DedupTable:
     def _add_branch_range(self, parts: BranchRange) -> bool:
         """Mark the parts as running. Returns False if any of them may be a duplicate."""
         sequences = parts.sequences
-        if not sequences or sequences.start < self.floor or self._part_ranges:
+        if not sequences or sequences.start < self.floor:
             return False
-        is_new = not self._parts or self._parts.keys().isdisjoint(sequences)
-        return is_new and self._branch_ranges.setdefault(parts.path, SequenceRanges()).add(
-            SequenceRange(sequences, [], None)
-        )
+        is_in_dict = self._parts and not self._parts.keys().isdisjoint(sequences)
+        if is_in_dict or self._part_ranges:  # a duplicate there would not overlap a range here
+            return False
+        spans = self._branch_ranges.setdefault(parts.path, SequenceRanges())
+        return spans.add(SequenceRange(sequences, [], None))
 
     def _find_ranges(self, sequences: Sequence[int]) -> list[SequenceRange[Peer | None]]:
         """Return the stored ranges that cover exactly these messages or parts, in order, or [] if any is missing."""
@@ -267,7 +345,10 @@ class DedupTable:
         found: list[SequenceRange[Peer | None]] = []
         for parts in sequences.ranges:
             stored = self._part_ranges.get(parts.sequence, {}).get(parts.group)
-            if stored is None or not (spans := stored.find(parts.positions)):
+            if stored is None:
+                return []
+            spans = stored.find(parts.positions)
+            if not spans:
                 return []
             found += spans
         return found
@@ -283,7 +364,8 @@ class DedupTable:
 
     def unmark_running(self, sequence: int) -> bool:
         """Remove a message that will not run after all. Returns False if it was not marked as running."""
-        if was_running := self._outcomes.get(sequence, b"") is None:
+        was_running = self._outcomes.get(sequence, _NOT_RUNNING) is _RUNNING
+        if was_running:
             del self._outcome_by_id[sequence]
         return was_running
 
@@ -299,30 +381,34 @@ class DedupTable:
         destinations = self._destinations  # read first, because this adds the forwarded parts to `_parts`
         for sequence in sequences:
             for item in (sequence, *self._parts.get(sequence, ())):
-                if item in self._outcomes:
+                if item in self._outcomes:  # keep an entry, so that a late duplicate does not run
                     self._outcomes[item] = Answer(b"", Status.EXPIRED)
                 destination = destinations.pop(item, None)
                 if destination is not None:
                     forwarded.setdefault(destination, {})[sequence] = None
-        return {peer: list(destination) for peer, destination in forwarded.items()}
+        return {peer: list(messages) for peer, messages in forwarded.items()}
 
     def holders_of(self, sequences: Iterable[int]) -> dict[Peer, set[int]]:
         """Return those of the messages that were forwarded, grouped by the instance that received them."""
         holders: dict[Peer, set[int]] = {}
         destinations = self._destinations  # as in `cancel`
         for sequence in sequences:
-            for item in filter(destinations.__contains__, (sequence, *self._parts.get(sequence, ()))):
-                holders.setdefault(destinations[item], set()).add(sequence)
+            for item in (sequence, *self._parts.get(sequence, ())):
+                if item in destinations:
+                    holders.setdefault(destinations[item], set()).add(sequence)
         return holders
 
     def forget(self, sequences: Sequence[int]) -> Sequence[int]:
         """Remove the messages, as if they had never arrived. Returns the indices of those that were running."""
-        whole = range(sequences[0], int(sequences[0]) + len(sequences)) if sequences else range(0)
-        if self._ranges.find(whole) and list(sequences) == list(whole):
-            self._ranges.drop(whole)
+        if not sequences:
+            return []
+        # A reducer forgets every message, so avoid expanding a range if these are exactly its messages.
+        consecutive = range(sequences[0], int(sequences[0]) + len(sequences))
+        if self._ranges.find(consecutive) and list(sequences) == list(consecutive):
+            self._ranges.drop(consecutive)
             return range(len(sequences))
         outcomes = self._outcomes_with(sequences)
-        return [index for index, item in enumerate(sequences) if outcomes.pop(item, b"") is None]
+        return [index for index, item in enumerate(sequences) if outcomes.pop(item, _NOT_RUNNING) is _RUNNING]
 
     def evict(self, sequence: int) -> None:
         """Evict a message's result from the cache. If the client later resends the message, the user's function runs on
@@ -340,18 +426,20 @@ class DedupTable:
         """
         if not self._rejected_attempts:
             return list(range(len(sequences)))
-        attempts = attempts or [1] * len(sequences)
+        attempts = attempts or [_FIRST_ATTEMPT] * len(sequences)
         return [i for i, sequence in enumerate(sequences) if attempts[i] > self._rejected_attempts.get(sequence, 0)]
 
     def record_attempts(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
         """Record the delivery attempt number with which each message arrived."""
-        for item, attempt in [] if attempts is None else zip(items, attempts, strict=True):
-            if attempt > self._latest_attempts.get(int(item), 1):
+        if attempts is None:
+            return
+        for item, attempt in zip(items, attempts, strict=True):
+            if attempt > self._latest_attempts.get(int(item), _FIRST_ATTEMPT):
                 self._latest_attempts[int(item)] = attempt
 
     def attempts(self, items: Sequence[int]) -> list[int]:
         """Return the number of the latest delivery attempt received for each message."""
-        return [self._latest_attempts.get(int(item), 1) for item in items]
+        return [self._latest_attempts.get(int(item), _FIRST_ATTEMPT) for item in items]
 
     def mark_rejected(self, sequences: Sequence[int]) -> list[int]:
         """Mark the latest delivery attempt of each message as rejected, and return the numbers of those attempts."""
@@ -369,17 +457,22 @@ class DedupTable:
         """Cache the outcomes of the messages, and return the indices of the messages that were marked as running. If
         `statuses` is None, all messages succeeded.
         """
-        spans = self._find_ranges(sequences) if statuses is None else []
-        if spans and not any(span.payloads for span in spans):
+        all_succeeded = statuses is None
+        spans = self._find_ranges(sequences) if all_succeeded else []
+        are_running_ranges = spans and not any(span.payloads for span in spans)
+        if are_running_ranges:
             stop = 0
             for span in spans:
                 start, stop = stop, stop + span.stop - span.start
                 span.payloads = payloads[start:stop]  # type: ignore[assignment]  # OK payloads are bytes
             return range(len(sequences))
         outcomes = self._outcomes_with(sequences)
-        if statuses is None and list(map(outcomes.get, sequences, repeat(b""))).count(None) == len(sequences):
-            outcomes.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK payloads are bytes
-            return range(len(sequences))
+        if all_succeeded:
+            current = list(map(outcomes.get, sequences, repeat(_NOT_RUNNING)))
+            if current.count(_RUNNING) == len(sequences):
+                outcomes.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK ones are bytes
+                return range(len(sequences))
+        # Some have failed, or have been cancelled or have ended while they were running.
         stored = map(_store_answer, repeat(outcomes), sequences, payloads, statuses or repeat(Status.OK))
         return list(compress(range(len(sequences)), stored))
 
@@ -392,10 +485,10 @@ class DedupTable:
 
     def running(self) -> list[int]:
         """Return the ids of the messages that are running on this instance."""
-        return [item for item, outcome in self._outcomes.items() if outcome is None]
+        return [item for item, outcome in self._outcomes.items() if outcome is _RUNNING]
 
     def is_running(self, sequence: int) -> bool:
-        return self._outcomes.get(sequence, b"") is None
+        return self._outcomes.get(sequence, _NOT_RUNNING) is _RUNNING
 
     def record_sent(self, sequences: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages were sent to `peer`.
@@ -403,6 +496,7 @@ class DedupTable:
         If a duplicate of one of the messages arrives, the cached result of that message is sent to `peer` again. If the
         peer dies, the messages are reported to the client as lost.
         """
+        # Only messages that are in the table get a destination, because `advance` finds entries by their outcomes.
         if len(sequences) == 1 and not self._ranges.ranges:
             if sequences[0] in self._outcome_by_id:
                 self._destination_by_id[sequences[0]] = peer
@@ -421,28 +515,34 @@ class DedupTable:
 
     def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
-        if parts:
-            sequences = [one.sequence for one in parts.ranges] if type(parts) is PartRanges else sequences_of(parts)
-            self._sent_parts.append((bounds_of(sequences)[1], parts[:], peer))
+        if not parts:
+            return
+        # For ranges, look at one sequence number each, instead of one for each part.
+        sequences = [one.sequence for one in parts.ranges] if type(parts) is PartRanges else sequences_of(parts)
+        _, highest = bounds_of(sequences)
+        # Keep a copy, because the driver may extend the list when it merges batches.
+        self._sent_parts.append(_SentParts(highest, parts[:], peer))
 
     def _index_sent_parts(self) -> None:
-        for _, sent, peer in self._sent_parts:
-            parts = [part for part in sent if part >= self.floor]
+        for sent in self._sent_parts:  # oldest first, so that the latest destination of each part remains
+            parts = [part for part in sent.parts if part >= self.floor]
             self.record_parts(filterfalse(self._destination_by_id.__contains__, parts))
-            self._destination_by_id.update(zip(parts, repeat(peer)))
+            self._destination_by_id.update(zip(parts, repeat(sent.peer)))
         self._sent_parts = []
 
     def _forget_parts(self, watermark: int) -> None:
-        self._sent_parts = [sent for sent in self._sent_parts if sent[0] >= watermark]
-        _drop(self._part_ranges, list(filter(watermark.__gt__, self._part_ranges)))
+        has_ended = watermark.__gt__
+        self._sent_parts = [sent for sent in self._sent_parts if sent.highest_sequence >= watermark]
+        _drop(self._part_ranges, list(filter(has_ended, self._part_ranges)))
         for spans in self._branch_ranges.values():
             spans.drop(range(watermark))
-        self._branch_ranges = {path: spans for path, spans in self._branch_ranges.items() if spans}
+        self._drop_empty_branches()
         ended: list[int] = []
-        for sequence in list(filter(watermark.__gt__, self._parts)):
+        for sequence in list(filter(has_ended, self._parts)):
             ended += self._parts.pop(sequence)
         _drop(self._outcome_by_id, ended)
-        _drop(self._destination_by_id, ended if self._destination_by_id else ())
+        if self._destination_by_id:
+            _drop(self._destination_by_id, ended)
 
     def last_sent_to(self, sequence: int) -> Peer | None:
         return self._destinations.get(sequence)
@@ -478,9 +578,12 @@ class DedupTable:
 
 
 def _store_answer(outcomes: dict[int, bytes | Answer | None], item: int, payload: Payload, status: int) -> bool:
-    if outcomes.get(item, b"") is not None:
+    if outcomes.get(item, _NOT_RUNNING) is not _RUNNING:
         return False
-    outcomes[item] = payload if not status and isinstance(payload, bytes) else Answer(payload, status)
+    if not status and isinstance(payload, bytes):
+        outcomes[item] = payload
+    else:
+        outcomes[item] = Answer(payload, status)
     return True
 
 
