@@ -1,26 +1,45 @@
 """The primary replica of a server's store, which maintains the set of in-sync replicas and decides when a write is
 committed.
 
-A write is acknowledged once every in-sync replica has it. Before writes can be acknowledged without an unresponsive
-replica, the primary must remove that replica from the in-sync set recorded in the registry. Only the leader of the
-current election term can commit a change to the in-sync set. The rules for changing the in-sync set give two
-guarantees. A new leader can get all acknowledged writes from any one in-sync replica, and a deposed leader cannot
-acknowledge any write. The replication protocol follows PacificA (Lin et al., 2008) and resembles Kafka's in-sync
-replicas.
+An acknowledged write must survive the loss of the primary, and a primary that has been replaced without knowing it must
+not acknowledge writes. The registry's *record* of the store provides both. It lists the in-sync replicas, and only the
+leader of the current election term can change it. The protocol follows PacificA (Lin et al., 2008) and resembles
+Kafka's in-sync replicas. See docs/internals/store.md.
+
+`advance` takes a new primary through these phases, in order:
+
+    phase           ends when
+    reading         the record has been read (`_is_record_current`)
+    recovering      the local replica has every acknowledged write (`Recovery.has_data`)
+    synchronizing   the record lists this replica, and every listed replica has caught up with it
+    serving         the term ends (`is_serving`)
+
+If the registry has no record and no client has used the store, the primary stays dormant after reading, and connects to
+no backup. If the outcome of a registry update is unknown, it reads the record again. If the recovered data cannot be
+written to disk, it recovers again.
+
+Invariants:
+
+- Every replica that the registry lists has every acknowledged write, so a new leader can recover from any one of them.
+- Therefore a write waits for every replica that the registry *may* list: those in the record, in the update that is in
+  progress, and in all updates with an unknown outcome. A silent replica is first removed from the record, and only then
+  are writes acknowledged without it. A replica is added only once it has every committed write.
+- At most one update of the record is in progress, and `_committed` never decreases.
 
 The primary serves a read from its local replica, and replies once all earlier writes are committed. The caller is
-responsible for checking that the leader's lease is still valid (see `palm.core.peers.terms.Leadership`). The primary
-connects to backups only once the store is in use.
+responsible for checking that the leader's lease is still valid (see `palm.core.peers.terms.Leadership`).
+
+A replica is identified by its name, `StoreMember.copy`. Its peer is only the address at which it was last seen.
 """
 
 from __future__ import annotations
 
-from typing import Mapping, Sequence
+from typing import Mapping, NamedTuple, Sequence
 
 from palm.core.effect import Effect, LogWarning, ReadReplicaSet, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
 from palm.core.node import NEVER_NS
-from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
+from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backup, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
 from palm.core.store.replica import Answer, Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
@@ -34,11 +53,21 @@ REMOVAL_PAUSE_NS = 1_000_000
 """The pause between deleting two batches of expired keys, which lets the instance handle other events."""
 
 
+class _Candidate(NamedTuple):
+    """An instance that could hold a backup. The fields are in order of importance, and the best one sorts first."""
+
+    is_unlisted: bool
+    is_unhealthy: bool
+    is_unconnected: bool
+    started_ms: int
+    peer: Peer
+
+
 class Primary:
     """Acts as the store's primary for one election term: recovers the data, replicates writes and answers clients.
 
     This class does no I/O. After every event, the caller must call `advance()` and then send the replies in
-    `requests.responses` and the replication commands in `others.commands`.
+    `requests.responses` and the replication commands in `backups.commands`.
     """
 
     def __init__(
@@ -129,8 +158,8 @@ class Primary:
         """Whether the primary has any work to do. The primary has work if a client has used the store, or the registry
         may have a record of the store.
         """
-        known = self._is_record_current and not self._registry_lost_data
-        return not known or self.record is not None or self.is_used
+        may_have_record = self.record is not None or not self._is_record_current or self._registry_lost_data
+        return may_have_record or self.is_used
 
     @property
     def is_dormant(self) -> bool:
@@ -149,10 +178,7 @@ class Primary:
         """
         if self.record is None or any(member.copy != self._own_member.copy for member in self.record.members):
             return False
-        return any(
-            not (sibling.link.refused or sibling.link.draining or (sibling.state and sibling.state.error))
-            for sibling in self.backups.by_peer.values()
-        )
+        return any(map(_can_take_copy, self.backups.by_peer.values()))
 
     @property
     def undecided(self) -> list[StoreRecord]:
@@ -172,27 +198,29 @@ class Primary:
         from which the caller must send it.
         """
         self.is_used = True
-        self.requests.on_request(
-            pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.received_at)
-        )
+        # A request must not overtake those that are queued.
+        can_execute = not self.requests.has_queued and self._prepare_to_serve(pending.received_at)
+        self.requests.on_request(pending, is_serving=can_execute)
 
     def read_now(self, request: Request, now: int) -> Reply | None:
         """Return the reply to a read, or None if it must wait for earlier requests, a commit or an expiry."""
         store = self.replica.store
-        if (
-            not self.is_serving
-            or self._is_too_early(now)
-            or self.requests.has_queued
-            or self._committed < store.version
-        ):
+        if not self.is_serving or self._is_too_early(now) or self.requests.has_queued:
             return None
-        return store.read(request) if store.next_removal((now + self.wall_offset_ns) // 1_000_000) is None else None
+        if self._committed < store.version:  # the replica has a write that may still be lost
+            return None
+        now_ms = (now + self.wall_offset_ns) // 1_000_000
+        if store.next_removal(now_ms) is not None:  # removing an expired key is a write, which must come first
+            return None
+        return store.read(request)
 
     def _prepare_to_serve(self, now: int) -> bool:
         """Remove expired keys if the store is available, and return whether requests can be executed now."""
         if not self.is_serving or self._is_too_early(now):
             return False
-        if self.requests.remove_expired((now + self.wall_offset_ns) // 1_000_000):
+        now_ms = (now + self.wall_offset_ns) // 1_000_000
+        has_removed_all = self.requests.remove_expired(now_ms)
+        if has_removed_all:
             return True
         self._next_timeout_check = min(self._next_timeout_check, now + REMOVAL_PAUSE_NS)
         return False
@@ -209,8 +237,11 @@ class Primary:
         if term != self.term:
             return  # the record was read in an earlier term, and another leader may have changed it since
         self.record, self._revision = record, revision
-        self._is_record_current, self._is_reading_record, self._registry_lost_data = True, False, registry_lost_data
-        self._had_no_record |= record is None and not registry_lost_data
+        self._is_record_current = True
+        self._is_reading_record = False
+        self._registry_lost_data = registry_lost_data
+        if record is None and not registry_lost_data:
+            self._had_no_record = True
         self._registry_just_started = registry_just_started
 
     def on_replica_set_written(self, term: int, record: StoreRecord, revision: int | None) -> None:
@@ -218,11 +249,14 @@ class Primary:
             return  # the outcome belongs to an earlier term or proposal
         self._proposal = None
         if revision is None:
+            # The update may still take effect, even after the record has been read again.
             self._unconfirmed_records.append(record)
             self._is_record_current = False
             return
+        # Each update requires the revision that it was based on, so no earlier one can succeed now.
         self._unconfirmed_records.clear()
-        self.record, self._revision, self._registry_lost_data = record, revision, False
+        self.record, self._revision = record, revision
+        self._registry_lost_data = False
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
         self.backups.links.on_message(peer, now)
@@ -261,16 +295,18 @@ class Primary:
         While it is still recovering the store's data, the primary connects to all instances of the server.
         """
         if not self._recovery.has_data:
-            return list(siblings) if self.is_active and self._is_record_current else []
-        counted = {member.peer for member in self.record.members} if self.record is not None else set()
-        ranks = []
+            is_recovering = self.is_active and self._is_record_current
+            return list(siblings) if is_recovering else []
+        members = () if self.record is None else self.record.members
+        in_sync = siblings.keys() & {member.peer for member in members}
+        candidates = []
         for peer, sibling in siblings.items():
-            linked = self.backups.by_peer.get(peer)
-            suspected = linked is not None and linked.link.suspected
-            ranks.append((peer not in counted, sibling.draining or suspected, linked is None, sibling.started_ms, peer))
-        ranks.sort()
-        max_count = max(REPLICA_COUNT - 1, sum(not rank[0] for rank in ranks))
-        return [rank[-1] for rank in ranks[:max_count]]
+            backup = self.backups.by_peer.get(peer)
+            is_unhealthy = sibling.draining or (backup is not None and backup.link.suspected)
+            candidates.append(_Candidate(peer not in in_sync, is_unhealthy, backup is None, sibling.started_ms, peer))
+        candidates.sort()
+        count = max(REPLICA_COUNT - 1, len(in_sync))  # writes wait for every in-sync replica, however many there are
+        return [candidate.peer for candidate in candidates[:count]]
 
     def advance(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
         """Do all of the primary's work that is due, such as recovery, replication and timeouts.
@@ -282,8 +318,10 @@ class Primary:
         effects: list[Effect] = []
         if now >= self._next_timeout_check:
             self._next_timeout_check = now + HOLD_TIMEOUT_NS // 4
-            lost = "the registry has lost data; waiting for instances with a replica to return"
-            self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.reason)
+            reason = self._recovery.reason
+            if self._is_too_early(now):
+                reason = "the registry has lost data; waiting for instances with a replica to return"
+            self.requests.expire(now, self._committed, reason)
             self._prepare_to_serve(now)  # keys also expire while there are no requests
         effects += self.backups.links.tick(now)
         if not self._is_record_current:
@@ -292,24 +330,27 @@ class Primary:
                 effects.append(ReadReplicaSet(self.term))
             return effects
         if not self._recovery.has_data and not self._recovery.is_paused(now):
-            # If the registry has no record, either the store is new or the registry has lost its data.
-            recovery_effects = None
-            if self._registry_lost_data or self.record is None:
-                complete = listed and not self._is_too_early(now)
-                recovery_effects = self._recovery.find_newest_replica(
-                    self.record, siblings.keys() - {self.unreachable_leader}, complete, now
-                )
-            if recovery_effects is None:
-                self._registry_lost_data = False
-                recovery_effects = (
-                    self._recovery.find_replica(self.record, siblings, listed, now) if self.is_active else []
-                )
-            effects += recovery_effects
-        if self._recovery.has_data:
+            effects += self._recover(siblings, listed, now)
+        if self._recovery.has_data:  # not `else`, because recovery may have just finished
             effects += self._update_replica_set(siblings, listed, now)
             self._commit(now)
         self.backups.queue_commands(now, download=self._recovery.download, has_data=self._recovery.has_data)
         return effects + self._log_availability(now)
+
+    def _recover(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
+        """Take the next step towards a local replica that has every acknowledged write."""
+        # If the registry has no record, either the store is new or the registry has lost its data.
+        if self._registry_lost_data or self.record is None:
+            to_ask = siblings.keys() - {self.unreachable_leader}
+            is_complete = listed and not self._is_too_early(now)
+            effects = self._recovery.find_newest_replica(self.record, to_ask, is_complete, now)
+            if effects is not None:
+                return effects
+        # No instance has anything newer than what the registry says.
+        self._registry_lost_data = False
+        if not self.is_active:  # do not create a store that nobody uses
+            return []
+        return self._recovery.find_replica(self.record, siblings, listed, now)
 
     def _is_too_early(self, now: int) -> bool:
         """Whether the primary must wait before it trusts the registry's list of replicas. If the registry has lost its
@@ -320,14 +361,10 @@ class Primary:
         """
         if self._registry_lost_data:
             wait = REPLICA_LOST_AFTER_NS
-        elif self._had_no_record:
-            wait = (
-                RESET_GRACE_NS
-                if self.highest_client_term > self.term
-                else REPLICA_WAIT_NS
-                if self._registry_just_started
-                else 0
-            )
+        elif self._had_no_record and self.highest_client_term > self.term:
+            wait = RESET_GRACE_NS
+        elif self._had_no_record and self._registry_just_started:
+            wait = REPLICA_WAIT_NS
         else:
             wait = 0
         return now - self._elected_at < wait
@@ -339,47 +376,51 @@ class Primary:
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
-        had_warned, self._warned_unavailable = (
-            self._warned_unavailable,
-            not self.is_serving and lasted >= RESET_GRACE_NS,
-        )
-        if self._warned_unavailable == had_warned:
+        is_overdue = not self.is_serving and lasted >= RESET_GRACE_NS
+        if is_overdue == self._warned_unavailable:
             return []
+        self._warned_unavailable = is_overdue
+        store = f"the store of {self._server!r}"
         if self.is_serving:
-            return [LogWarning(f"the store of {self._server!r} is available again after {lasted / 1e9:.0f} s")]
-        return [
-            LogWarning(
-                f"the store of {self._server!r} has been unavailable for {lasted / 1e9:.0f} s: {self._recovery.reason}"
-            )
-        ]
+            return [LogWarning(f"{store} is available again after {lasted / 1e9:.0f} s")]
+        return [LogWarning(f"{store} has been unavailable for {lasted / 1e9:.0f} s: {self._recovery.reason}")]
 
     def _update_replica_set(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
         """Propose a new set of in-sync replicas to the registry if a replica has been lost or another one has caught
         up.
         """
-        if (
-            self._proposal is not None
-            or not (self.replica.is_persisted or self.is_serving)
-            or self._may_be_cut_off(now)
-        ):
+        if self._proposal is not None:
             return []
-        record = self.record
-        epoch = self.replica.store.epoch
-        members = () if record is None or record.epoch != epoch else record.members
-        kept_members = [member for member in members if not self._is_lost(member, siblings, listed, now)]
-        if all(member.copy != self._own_member.copy for member in kept_members):
-            kept_members.append(self._own_member)
-        for peer, sibling in self.backups.by_peer.items():
-            state = sibling.state
-            if state is None or sibling.is_unresponsive(now) or len(kept_members) >= REPLICA_COUNT:
+        # Recovered data is rolled back if the disk rejects it, so this replica must not be listed before it is saved.
+        if not (self.replica.is_persisted or self.is_serving):
+            return []
+        if self._may_be_cut_off(now):
+            return []
+
+        record, epoch = self.record, self.replica.store.epoch
+        members = []
+        if record is not None and record.epoch == epoch:  # the replicas of another epoch hold a different store
+            members = [member for member in record.members if not self._is_lost(member, siblings, listed, now)]
+        names = {member.copy for member in members}
+        if self._own_member.copy not in names:
+            members.append(self._own_member)
+            names.add(self._own_member.copy)
+        acknowledged = max(self._committed, self._recovery.target.version)  # in this term, or in an earlier one
+        for peer, backup in self.backups.by_peer.items():
+            state = backup.state
+            # An unresponsive replica may have just been removed, and would be added again at once.
+            if state is None or backup.is_unresponsive(now) or len(members) >= REPLICA_COUNT:
                 continue
-            # This replica has every acknowledged write, and from now on no write is acknowledged without it.
-            has_all = self.backups.version_of(state) >= max(self._committed, self._recovery.target.version)
-            if has_all and all(member.copy != state.replica_name for member in kept_members):
-                kept_members.append(StoreMember(state.replica_name, state.durable, peer, sibling.link.instance.host))
+            if self.backups.version_of(state) >= acknowledged and state.replica_name not in names:
+                # From now on, no write is acknowledged without it.
+                members.append(StoreMember(state.replica_name, state.durable, peer, backup.link.instance.host))
+                names.add(state.replica_name)
+
         # A durable replica has a new address after a restart.
-        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, kept_members)))
-        if wanted == record and not self._unconfirmed_records and not self._registry_lost_data:
+        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, members)))
+        # Only a successful update ends these doubts, so write even an unchanged record.
+        is_in_doubt = self._unconfirmed_records or self._registry_lost_data
+        if wanted == record and not is_in_doubt:
             return []
         self._proposal = wanted
         return [WriteReplicaSet(self.term, wanted, self._revision)]
@@ -395,11 +436,10 @@ class Primary:
         links = [sibling.link for sibling in self.backups.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
             return False
-        return (
-            self.requests.is_idle
-            or self.is_unreachable
-            or now - max(link.last_received_at for link in links) < REPLICA_LOST_AFTER_NS
-        )
+        if self.requests.is_idle or self.is_unreachable:
+            return True
+        silent_ns = now - max(link.last_received_at for link in links)
+        return silent_ns < REPLICA_LOST_AFTER_NS
 
     def _with_current_address(self, member: StoreMember) -> StoreMember:
         if member.copy == self._own_member.copy:
@@ -410,38 +450,51 @@ class Primary:
         return member._replace(peer=sibling.link.instance.peer, host=sibling.link.instance.host)
 
     def _is_lost(self, member: StoreMember, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> bool:
+        """Whether an in-sync replica should be removed from the record, so that writes stop waiting for it."""
         if member.copy == self._own_member.copy:
             return False
-        sibling = self.backups.by_name.get(member.copy)
-        linked = self.backups.by_peer.get(Peer(member.peer))
-        if sibling is None and linked is not None and linked.link.suspected:
-            return True  # the replica has not responded since this term began
-        if sibling is None:
-            # A durable replica may return at a new address, so any instance that has not reported yet could have it.
-            known = all(
-                peer in self.backups.by_peer and self.backups.by_peer[peer].state is not None for peer in siblings
-            )
-            is_gone = member.peer not in siblings and (known or not member.durable)
-            return listed and (is_gone or now - self._elected_at >= REPLICA_LOST_AFTER_NS)
-        return sibling.is_unresponsive(now)
+        backup = self.backups.by_name.get(member.copy)
+        if backup is not None:
+            return backup.is_unresponsive(now)
+
+        # No connected instance has reported that it has this replica.
+        at_last_address = self.backups.by_peer.get(Peer(member.peer))
+        if at_last_address is not None and at_last_address.link.suspected:
+            return True
+        if not listed:  # its instance may be among those that the registry has yet to report
+            return False
+        if now - self._elected_at >= REPLICA_LOST_AFTER_NS:
+            return True
+        if member.peer in siblings:
+            return False
+        if not member.durable:
+            return True
+        # A durable replica may return at a new address, so any instance that has not reported yet could have it.
+        backups = map(self.backups.by_peer.get, siblings)
+        return all(backup is not None and backup.state is not None for backup in backups)
 
     def _commit(self, now: int) -> None:
         """Update the highest version that all in-sync replicas have, and release the replies that were waiting for that
         version.
         """
         self._committed = self._committed_version()
-        record = self.record
-        is_member = record is not None and any(member.copy == self._own_member.copy for member in record.members)
         if not self.is_serving:
-            same = record is not None and record.epoch == self.replica.store.epoch
-            if not (is_member and same and self._committed >= self._recovery.target.version):
+            if not self._is_synchronized():
                 self._recovery.reason = "its replicas are being synchronized"
                 return
             self.is_serving = True
         if self.requests.has_queued and self._prepare_to_serve(now):
             self.requests.serve_queued()
-            self._committed = self._committed_version()
+            self._committed = self._committed_version()  # a lone replica in memory commits those writes at once
         self.requests.release_replies(self._committed)
+
+    def _is_synchronized(self) -> bool:
+        """Whether the registry lists this replica, and every listed replica has the data that was recovered."""
+        record = self.record
+        if record is None or record.epoch != self.replica.store.epoch:
+            return False
+        is_member = any(member.copy == self._own_member.copy for member in record.members)
+        return is_member and self._committed >= self._recovery.target.version
 
     def _committed_version(self) -> int:
         """Return the highest store version that all in-sync replicas have. A replica also counts as in sync here if a
@@ -449,8 +502,17 @@ class Primary:
         """
         committed = self.replica.persisted.version
         for record in (self.record, self._proposal, *self._unconfirmed_records):
-            for member in () if record is None else record.members:
-                if member.copy != self._own_member.copy:
-                    sibling = self.backups.by_name.get(member.copy)
-                    committed = min(committed, -1 if sibling is None else self.backups.version_of(sibling.state))
-        return max(committed, self._committed)
+            if record is None:
+                continue
+            for member in record.members:
+                if member.copy == self._own_member.copy:
+                    continue
+                backup = self.backups.by_name.get(member.copy)
+                state = None if backup is None else backup.state
+                committed = min(committed, self.backups.version_of(state))
+        return max(committed, self._committed)  # a replica whose version is unknown stops commits, but undoes none
+
+
+def _can_take_copy(backup: Backup) -> bool:
+    has_disk_error = backup.state and backup.state.error
+    return not (backup.link.refused or backup.link.draining or has_disk_error)
