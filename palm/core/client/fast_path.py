@@ -1,9 +1,31 @@
 """The client's fast path, which sends a single message or receives a single result with little overhead, as long as the
 job has had no failures.
 
-The fast path updates the same state and returns the same I/O actions as the general code in `ClientNode`, but skips its
-queues and batch processing. Unusual cases, such as a full flow-control window, a failure or a late duplicate, are left
-to the client's main state machine. See docs/internals/fast-calls.md.
+`ClientNode` is built for batches, and a single call would pay for all of its queues. This module repeats what the node
+does for one ordinary message, without them. It either *declines*, by returning None, so that the node handles the
+event, or makes the same changes and returns the same effects as the node. A change to `JobState.add_payloads`,
+`mark_sent` or `end_messages` must therefore be made here too. `tests/sim/test_fast_path.py` compares the two paths. See
+also docs/internals/fast-calls.md.
+
+There are two ways in:
+
+    caller                          sending        receiving
+    the driver, with an event       `_send`        `_receive`
+    `CallFastPath`, without one     `start_call`   `end_call`
+
+*Plans.* Most conditions for the fast path change only through events that the node handles. They are checked once, in
+`_plan`, and the node clears `plans` on such events. A condition that can change in any other way must be checked for
+every message.
+
+*Deferred bookkeeping.* Two updates wait until the frame or result has been passed on, so that they do not delay it:
+
+1. `_start` chooses an instance, and leaves the message in `_unrecorded`. The job does not know about it yet, and its
+   sequence number is not used up, so there can be only one such message.
+2. `end_call` may leave the update of a send window's statistics in `_unrecorded_success`.
+
+`finish_bookkeeping` makes both updates, and must be called before the node handles another event.
+
+Every function call here adds to the latency of a call, so conditions are written out instead of moved to helpers.
 """
 
 from __future__ import annotations
@@ -55,19 +77,13 @@ class ClientFastPath:
         continue_job: Callable[[JobState, int], list[Effect]],
     ) -> None:
         self._wake_at = NEVER_NS
+        """The earliest timer that the latest event may have set."""
         self.plans: dict[int, _Plan] = {}
-        """The jobs that may use the fast path, by job number. The client's state machine clears this cache whenever it
-        handles an event without the fast path.
-        """
+        """The jobs that may use the fast path, by job number."""
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
-        """The details and send time of a message that has been sent but not yet recorded in its job's state. The send
-        is recorded later by the `finish_bookkeeping` method, so that the bookkeeping does not delay the message.
-        """
+        """The message that is being sent and is not yet recorded in its job's state, and the time of sending."""
         self._unrecorded_success: tuple[SendWindow, int] | None = None
-        """A successful call that has not yet been added to the statistics of its flow-control window. The stored value
-        holds the window and the call's completion time. The statistics are updated after the next call is sent or
-        before the next event is handled, so that the update delays neither the finished call nor the next one.
-        """
+        """The window and completion time of a successful call that is not yet in that window's statistics."""
         self._jobs = jobs
         self._pool = pool
         self._links = pool.links
@@ -77,27 +93,36 @@ class ClientFastPath:
         self._continue_job = continue_job
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        if type(event) is Offered and not event.tries:
-            return self._send(event, now) if len(event.payloads) == 1 and not event.withheld else None
-        if type(event) is BatchReceived:
-            return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None
+        if type(event) is Offered:
+            if len(event.payloads) == 1 and not event.tries and not event.withheld:
+                return self._send(event, now)
+        elif type(event) is BatchReceived and len(event.batch.sequences) == 1:
+            return self._receive(event.peer, event.batch, now)
         return None
 
     def _plan(self, number: int, now: int) -> _Plan | None:
+        """Check whether a job may use the fast path, and if so, cache the instances that it may send to."""
         job = self._jobs.get(number)
-        if job is None or not job.ready or job.ended or job.phase is not None or job.parent is not None:
+        if job is None or not job.ready or job.ended:
             return None
-        if job.deaths or job.tries or job.maybe_started or job.parts.by_message or not job.queue.is_empty:
+        if job.phase is not None or job.parent is not None:  # part of a reduction
+            return None
+        if job.deaths or job.tries or job.maybe_started or job.parts.by_message:  # `_end` does not clean these up
+            return None
+        if not job.queue.is_empty:  # a new message must not overtake the queued ones
             return None
         links, flow = self._balancer.ready_destinations(job.header), job.header.flow
         windows = [link.destination.windows[flow] for link in links if flow in link.destination.windows]
-        if not links or len(windows) < len(links) or not self._pool.is_in_use(job.route, now):
+        if not links or len(windows) < len(links):  # only the node creates windows
+            return None
+        if not self._pool.is_in_use(job.route, now):  # a call leaves it to the next heartbeat to keep connections open
             return None
         subset = self._pool.subset_for(job.header.target)
         if subset is not None and not subset.is_steady():
             return None
-        self._record_success()
-        plan = self.plans[number] = _Plan(job, links, windows, subset, all(window.is_steady(now) for window in windows))
+        self._record_success()  # first, because a success can make a window steady
+        is_steady = all(window.is_steady(now) for window in windows)
+        plan = self.plans[number] = _Plan(job, links, windows, subset, is_steady)
         return plan
 
     def start_call(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
@@ -108,27 +133,34 @@ class ClientFastPath:
         `Offered` event. Otherwise the caller must send the message and then call `finish_bookkeeping`.
         """
         plan = self.plans.get(number) or self._plan(number, now)
-        if plan is None or plan.job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES or self._unrecorded is not None:
+        if plan is None or self._unrecorded is not None:
+            return None
+        if plan.job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES:  # may need a ping, which `_send` can return
             return None
         return self._start(plan, payload, deadline, metadata or None, now)
 
     def _start(
         self, plan: _Plan, payload: bytes, deadline: int | None, metadata: bytes | None, now: int
     ) -> Send | None:
+        """Choose an instance and build the message, or return None if the node must. See `finish_bookkeeping`."""
         job, links, windows, subset, is_steady = plan
-        if job.ended or (subset is not None and not subset.keeps_members(now)):
+        if job.ended:
+            return None
+        if subset is not None and not subset.keeps_members(now):  # only the node rotates or resizes a subset
             return None
         header, sequence = job.header, job.sent
         window = self._policy.choose_idle(header, windows, now) if is_steady else None
         if window is None:
-            self._record_success()
-            if (chosen := self._policy.choose(header, windows, now)) is None:
+            self._record_success()  # unlike `choose_idle`, `choose` reads the statistics
+            chosen = self._policy.choose(header, windows, now)
+            if chosen is None:  # all windows are full, so the message must be queued
                 return None
-            window = chosen[0]
+            window, _ = chosen
         if subset is not None:
             subset.sends += 1
         link = links[windows.index(window)]
-        batch = Batch(header, job.watermark if job.open_messages.count else sequence, [sequence], [payload], deadline)
+        watermark = job.watermark if job.open_messages.count else sequence  # saves the search for an open message
+        batch = Batch(header, watermark, [sequence], [payload], deadline)
         if metadata is not None:
             batch.metadata = {sequence: metadata}
         self._unrecorded = job, link, window, batch, now
@@ -140,17 +172,22 @@ class ClientFastPath:
             return None
         job, payload, sequence = plan.job, event.payloads[0], plan.job.sent
         is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES
+        # Check all links, because `_start` may choose any of them.
         if is_large and not all(link.has_room_in_transit(len(payload)) for link in plan.links):
             return None
         deadline = job.deadline if event.deadline is None else event.deadline
-        send = self._start(plan, payload, deadline, None if event.metadata is None else event.metadata[0], now)
+        metadata = None if event.metadata is None else event.metadata[0]
+        send = self._start(plan, payload, deadline, metadata, now)
         if send is None or self._unrecorded is None:
             return None
         effects: list[Effect] = [send]
-        if job.endless and not is_large:
+        if job.endless and not is_large:  # a call has no input to read, so the driver can finish the bookkeeping
             return effects
-        link = self._unrecorded[1]
-        job.window.resize(sequence - job.open_messages.count - job.usage.unconsumed, now)
+
+        # The rest of `JobState.add_payloads`. `_continue` needs the job's state, so nothing can be deferred.
+        _, link, _, _, _ = self._unrecorded
+        consumed = sequence - job.open_messages.count - job.usage.unconsumed
+        job.window.resize(consumed, now)
         job.window.record_payloads(1, len(payload), now)
         job.usage.demanded -= 1
         job.usage.source_bytes += len(payload)
@@ -169,7 +206,8 @@ class ClientFastPath:
             window.record_finished(1, 0, now)
 
     def finish_bookkeeping(self) -> int:
-        if self._unrecorded_success is not None:
+        """Make the deferred updates, and return the earliest timer that the latest event may have set."""
+        if self._unrecorded_success is not None:  # first, because that call ended before this one was sent
             self._record_success()
         if self._unrecorded is None:
             return self._wake_at
@@ -177,16 +215,21 @@ class ClientFastPath:
         sequence, payload = job.sent, batch.payloads[0]
         assert type(payload) is bytes, "a client sends only bytes"
         if not job.open_messages.count:
-            job.progress_at = now
-            job.timeouts.clear()
-        job.sent, job.floor, job.accepted_at = sequence + 1, batch.watermark, now
+            job.progress_at = now  # the time spent idle is not a stall
+            job.timeouts.clear()  # they all belong to messages that have ended
+        job.sent = sequence + 1
+        job.floor = batch.watermark
+        job.accepted_at = now
         job.usage.held_bytes += len(payload)
         if batch.metadata is not None:
             job.metadata[sequence] = batch.metadata[sequence]
         window.record_sent(1, now)
-        link.used_at, link.keep_until = now, max(link.keep_until, now + CLOSE_IDLE_AFTER_NS)
+        link.used_at = now
+        link.keep_until = max(link.keep_until, now + CLOSE_IDLE_AFTER_NS)
         expires = None if batch.remaining is None else now + batch.remaining
-        flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
+        # On a route with several stages, a `Done` report frees the window, and the result does not.
+        freed_by_result = None if window.is_reported else window
+        flight = Flight(link, (sequence,), 1, now, 0, expires, freed_by_result)
         job.open_messages.add_one(sequence, payload, flight)
         due = job.timeouts.start_one(flight, will_query=not job.at_most_once)
         self._tick_at(due)
@@ -206,16 +249,18 @@ class ClientFastPath:
         if plan is None or not plan.is_steady or self._unrecorded_success is not None:
             return None
         job = plan.job
-        if not job.consumes_immediately or job.source_ended or (link := self._end(job, peer, batch, now)) is None:
+        if not job.consumes_immediately or job.source_ended:  # these need `_continue`, which has effects
+            return None
+        link = self._end(job, peer, batch, now)
+        if link is None:
             return None
         job.counts.delivered += 1
         window = link.destination.windows.get(job.header.flow)
-        if window is None or window.is_reported:
-            pass
-        elif window.in_flight or window not in plan.windows:
-            window.record_finished(1, 0, now)
-        else:
-            self._unrecorded_success = window, now
+        if window is not None and not window.is_reported:
+            if window.in_flight or window not in plan.windows:
+                window.record_finished(1, 0, now)
+            else:  # an empty, steady window has room whatever its statistics say, so they can wait
+                self._unrecorded_success = window, now
         return self._policy.deadline or NEVER_NS
 
     def _end(self, job: JobState, peer: Peer, batch: Batch, now: int) -> Link | None:
@@ -224,13 +269,16 @@ class ClientFastPath:
         handle the result.
         """
         header, link = batch.header, self._links.get(peer)
-        if batch.statuses is not None or header.parts or not header.is_result or job.id != header.job:
+        if batch.statuses is not None or header.parts or not header.is_result:  # not one whole, successful result
             return None
-        if link is None or link.suspected or not link.has_responded:
+        if job.id != header.job:  # the same job number, but of another client or incarnation
+            return None
+        if link is None or link.suspected or not link.has_responded:  # the node must see that it is responsive
             return None
         freed_bytes = job.open_messages.end_one(batch.sequences[0])
         if freed_bytes is None:
             return None
+        # The message has ended, so nothing below may decline.
         job.usage.held_bytes -= freed_bytes
         link.last_received_at = job.progress_at = now
         if job.metadata:
@@ -243,7 +291,10 @@ class ClientFastPath:
     def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
         number = batch.header.job.number
         plan = self.plans.get(number) or self._plan(number, now)
-        if plan is None or (link := self._end(plan.job, peer, batch, now)) is None:
+        if plan is None:
+            return None
+        link = self._end(plan.job, peer, batch, now)
+        if link is None:
             return None
         job, size = plan.job, len(batch.payloads[0])
         window = link.destination.windows.get(job.header.flow)
@@ -255,11 +306,13 @@ class ClientFastPath:
             job.counts.delivered += 1
             deliver.is_consumed = True
             return [deliver]
+        # The result counts against the job's window until the caller has read it.
         job.usage.add_outcomes(1, 1, size)
         job.window.record_results(1, size)
         return [deliver, *self._continue(job, now)]
 
     def _continue(self, job: JobState, now: int) -> list[Effect]:
+        """Read more of the job's input, or end the job, as the node does after a batch."""
         effects = self._continue_job(job, now)
         if self._pool.effects:
             effects = self._pool.prepend_effects(effects)
