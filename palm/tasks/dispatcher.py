@@ -1,9 +1,36 @@
 """Defines the dispatcher, a thread that runs in a server's process. It claims tasks from the journal when there are
 free slots for them, hands them to a runner, and stores their outcomes.
 
-A claim covers one stage of a task, and lasts until the function returns or the claim is taken over. Nothing but the
-journal ever runs a stage again. Each iteration of the loop has one transaction that stores the new outcomes and makes
-new claims. Heartbeats, sweeps, unblocking and deleting have transactions of their own.
+A stage of a task must not run in two places at once, although a dispatcher can freeze and a commit can get no reply.
+So the journal alone decides who runs it. A *claim* covers one stage, and lasts until the function returns or the claim
+is taken over. Nothing but the journal ever runs a stage again. See docs/internals/journal.md.
+
+    state of a claim   recorded in           left when
+    held               `_held`               its outcome has been committed
+    revoked            `_held`, `_revoked`   the same; a heartbeat found that its task is no longer running here
+    unknown            only the journal      the next heartbeat ends it (`_end_unknown_claims`)
+
+`_run_iteration` does whatever is due, in this order. Each step has its own transactions.
+
+1. The *heartbeat* renews the lease, and compares `_held` with the journal.
+2. The *exchange* stores the new outcomes and makes new claims.
+3. The *sweep* searches the whole table for work that no notice has announced.
+4. *Settling* expires late tasks, and unblocks those that wait for a key or for other tasks.
+5. Finished tasks that are past their retention period are deleted.
+
+Invariants:
+
+- A claim enters or leaves `_held`, and an outcome leaves `_outcomes`, only after the commit. If the commit fails, the
+  outcomes are stored again. That is harmless, because an outcome applies only to a claim that is still current.
+- Any transaction may fail, and may have been committed nevertheless. `_on_error` then makes a heartbeat and a full
+  sweep due, which rebuild what the dispatcher knows. Notices only save time, so losing one is harmless too.
+- No function starts after `_lease_until`, and no other dispatcher takes over before it.
+- Every offer of slots gets an answer, even after an error, because the slots are reserved until then.
+
+There are three threads. `LocalRunner` lives on the instance's event loop, and `RemoteRunner` on the client's I/O
+thread. The dispatcher's thread reaches them through `submit` and `_call_on_io_thread`, and they answer by appending to
+a deque and setting `_signal`. Times that are compared with the journal's, such as `_due_at`, are Unix times. The others
+are monotonic.
 """
 
 from __future__ import annotations
@@ -51,9 +78,12 @@ REMOTE_POLL_S = 0.5
 """How often to look for a dispatcher or an instance that can take tasks which this instance cannot run."""
 
 SNAPSHOT_SWEEP_INTERVAL_S = 30.0
-"""The interval between sweeps while another transaction holds a snapshot, which makes them slow. A *sweep* searches the
-whole table for work that no notice has announced. Otherwise there is one for every heartbeat.
+"""The interval between full sweeps while another transaction holds a snapshot, which makes them slow. Otherwise there
+is one for every heartbeat.
 """
+
+_AT_ONCE = -inf
+"""The due time of work that the next iteration must do."""
 
 Value = TypeVar("Value")
 
@@ -87,6 +117,7 @@ class Dispatcher:
         project = getattr(instance.functions.get("run"), "_palm_project", None)
         self._django = None if project is None else DjangoTasks(project, instance, self._claims, self._signal.set)
         self._declared = ""
+        """The schedules that this Django worker declares, and so may fire. See `Declarations.text`."""
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
@@ -101,21 +132,31 @@ class Dispatcher:
         self._unconfirmed: deque[int] = deque(maxlen=64)
         """The serial numbers of the latest claims whose commit has failed, and may have succeeded nevertheless."""
         self._outcomes: list[Outcome] = []
+        """The outcomes that have yet to be committed."""
         self._claimable: Claimable = {}
         self._has_helpers = False
         """Whether this server has an instance without a dispatcher."""
         self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
+        """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
         self._lease_until = 0
-        self._heartbeat_at = self._sweep_at = self._swept_at = -inf
-        """When the next heartbeat and sweep are due, and when the last sweep was made."""
+        """The time on the host's clock (ns) until which functions may start."""
+        self._heartbeat_at = self._sweep_at = _AT_ONCE
+        self._swept_at = -inf
+        """When the whole table was last searched."""
         self._snapshot: str | None = None
+        """The database's oldest snapshot at the last sweep."""
         self._due_at = inf
         """When the next delayed task or schedule is due."""
         self._due_since = 0.0
         """The time before which all delayed tasks have been made ready."""
         self._check_from: int | None = None
         """The row number from which there may be tasks to settle, or None if there are none."""
-        self._must_scan = self._must_expire = self._must_delete = False
+        self._must_scan = False
+        """Whether there may be ready or delayed tasks that `_lanes` and `_due_at` do not know about."""
+        self._must_expire = False
+        """Whether there may be waiting tasks whose time to start has passed."""
+        self._must_delete = False
+        """Whether there may be finished tasks whose retention period has passed."""
 
     def start(self) -> None:
         self._watchdog.start()
@@ -165,14 +206,19 @@ class Dispatcher:
     def _on_error(self, error: PalmError) -> None:
         self._roster.forget_silences()
         # The failed transaction may have been committed, and may have consumed notices.
-        self._heartbeat_at = self._sweep_at = self._swept_at = -inf
+        self._heartbeat_at = _AT_ONCE
+        self._request_full_sweep()
         self.is_busy = bool(self._held)
         self._watchdog.on_error(error)
+
+    def _request_full_sweep(self) -> None:
+        self._sweep_at, self._swept_at = _AT_ONCE, -inf
 
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
             yield tx
+        # Take the transaction's own notices directly. Reminders are not sent through the database at all.
         self._notices.extend(text for server, text in tx.notices if server == self._server)
 
     def _run_iteration(self) -> float:
@@ -180,45 +226,63 @@ class Dispatcher:
         self._read_notices()
         self._lanes.resume(time.time())
         if self._django and self._django.add_schedules():
-            self._declared, self._heartbeat_at, self._must_scan = self._django.declarations.text, -inf, True
+            self._declared = self._django.declarations.text
+            self._heartbeat_at = _AT_ONCE  # which stores the declarations
+            self._must_scan = True  # which finds their next firing
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
-        is_draining = self._is_draining
+        is_draining = self._is_draining  # read once, because the instance's thread sets it
         to_settle, waits_for_others = self._exchange(is_draining)
         if time.monotonic() >= self._sweep_at:
             self._sweep()
-            waits_for_others = True
+            waits_for_others = True  # the exchange has not seen the lanes that the sweep has found
         if to_settle or self._must_expire or self._check_from is not None:
             self._settle(to_settle)
         if self._must_delete:
             with self._transaction() as tx:
                 self._must_delete = timers.delete_past_keep(tx, self._server)
         if is_draining:
+            # A function that has timed out may never return, so the drain does not wait for it.
+            is_running = len(self._held) > self._local.overdue_count
             is_reporting = self._django is not None and self._django.children.is_reporting
-            self.is_busy = len(self._held) > self._local.overdue_count or is_reporting
+            self.is_busy = is_running or is_reporting
+        return self._time_to_wait_s(waits_for_others)
+
+    def _time_to_wait_s(self, waits_for_others: bool) -> float:
         if self._notices or self._outcomes:
             return 0
         if self._must_delete or self._must_expire or self._check_from is not None:
             return MIN_WAIT_S
-        wake_at = min(self._heartbeat_at, self._progress.due_at)
-        wait_s = min(wake_at - time.monotonic(), min(self._due_at, self._lanes.resume_at) - time.time())
-        return max(MIN_WAIT_S, min(wait_s, REMOTE_POLL_S if waits_for_others and self._lanes.pending else inf))
+        until_write_s = min(self._heartbeat_at, self._progress.due_at) - time.monotonic()
+        until_due_s = min(self._due_at, self._lanes.resume_at) - time.time()
+        wait_s = min(until_write_s, until_due_s)
+        if waits_for_others and self._lanes.pending:
+            wait_s = min(wait_s, REMOTE_POLL_S)
+        return max(MIN_WAIT_S, wait_s)
 
     def _read_notices(self) -> None:
-        for _ in range(len(self._notices)):
+        for _ in range(len(self._notices)):  # not until it is empty, because another thread keeps adding to it
             try:
-                match self._notices.popleft().split():
-                    case [notices.READY, first, tag]:
-                        self._must_scan |= not self._lanes.on_ready(int(first), tag)
-                    case [notices.DUE, at]:
-                        self._due_at, self._due_since = min(self._due_at, float(at)), min(self._due_since, float(at))
-                    case [notices.CHECK, first]:
-                        self._check_from = int(first) if self._check_from is None else min(int(first), self._check_from)
-                    case [notices.CANCELLED]:
-                        self._heartbeat_at = -inf if self._held else self._heartbeat_at
-                    case _:
-                        self._must_scan = True
-            except ValueError:
+                self._on_notice(self._notices.popleft())
+            except ValueError:  # a malformed number
+                self._must_scan = True
+
+    def _on_notice(self, text: str) -> None:
+        match text.split():
+            case [notices.READY, first, tag]:
+                is_known_lane = self._lanes.on_ready(int(first), tag)
+                if not is_known_lane:
+                    self._must_scan = True
+            case [notices.DUE, at]:
+                self._due_at = min(self._due_at, float(at))
+                self._due_since = min(self._due_since, float(at))
+            case [notices.CHECK, first]:
+                if self._check_from is None or int(first) < self._check_from:
+                    self._check_from = int(first)
+            case [notices.CANCELLED]:
+                if self._held:  # the heartbeat finds out whether it was one of these
+                    self._heartbeat_at = _AT_ONCE
+            case _:  # such as the empty notification of release 0.3.0
                 self._must_scan = True
 
     # -- claiming -----------------------------------------------------------------------------------------------------
@@ -228,60 +292,72 @@ class Dispatcher:
 
         Returns the tasks to settle, and whether a lane has tasks that this instance cannot run.
         """
-        offers, started, wanted = _take_all(self._local.offers), list[Claim](), {}
+        offers = _take_all(self._local.offers)
+        started: list[Claim] = []
+        wanted: dict[Lane, bool] = {}
         try:
             self._collect_outcomes()
             lanes = [] if is_draining else [*self._lanes.pending]
             plans = self._plan(lanes)
-            remote = [
-                lane for lane in lanes if not self._runs_here(lane, plans) or (lane in plans and plans[lane].room)
-            ]
+            remote = [lane for lane in lanes if self._may_run_elsewhere(lane, plans)]
             to_settle: list[int] = []
-            if (
-                self._outcomes
-                or offers
-                or self._must_scan
-                or self._due_at <= time.time()
-                or self._progress.due_at <= time.monotonic()
-                or self._can_pass_on(remote, plans)
-            ):
-                to_settle, started = self._commit([] if is_draining else offers, remote, plans)
+            if self._outcomes or offers or self._has_due_work() or self._can_pass_on(remote, plans):
+                usable_offers = [] if is_draining else offers
+                to_settle, started = self._commit(usable_offers, remote, plans)
             if not is_draining:
                 if self._lanes.pending.keys() - lanes:
                     self._signal.set()  # to plan the lanes that the transaction has found
-                here = [lane for lane in self._lanes.pending if self._runs_here(lane, plans)]
-                here = [lane for lane in here if self._last_chance.allows(lane, self._held)]
-                wanted = {lane: self._roster.works_elsewhere(lane) for lane in here}
+                wanted = self._wanted_here(plans)
             return to_settle, bool(remote) or self._has_helpers
-        finally:
+        finally:  # also after an error, to free the slots of the offers
             self._host.submit(partial(self._local.update, offers, started, wanted, self._lease_until))
+
+    def _has_due_work(self) -> bool:
+        return self._must_scan or self._due_at <= time.time() or self._progress.due_at <= time.monotonic()
+
+    def _wanted_here(self, plans: Mapping[Lane, Plan]) -> dict[Lane, bool]:
+        """Return the lanes for which to request slots, and whether the function of each works on another instance."""
+        wanted = {}
+        for lane in self._lanes.pending:
+            if self._runs_here(lane, plans) and self._last_chance.allows(lane, self._held):
+                wanted[lane] = self._roster.works_elsewhere(lane)
+        return wanted
 
     def _collect_outcomes(self) -> None:
         for outcome in (*_take_all(self._local.outcomes), *_take_all(self._remote.outcomes)):
-            # A function that was told of a cancellation may have returned early.
-            if (
-                self._revoked
-                and type(outcome) is Finished
-                and outcome.claim.claim_id in self._revoked
-                and not outcome.is_once
-            ):
+            is_revoked = self._revoked and outcome.claim.claim_id in self._revoked
+            # A function that was told of a cancellation may have returned early, so drop its result. That of an
+            # at-most-once stage is kept, because a replay must not run the stage again.
+            if is_revoked and type(outcome) is Finished and not outcome.is_once:
                 outcome = Released(outcome.claim)
-            self._outcomes.append(self._django.without_waits(outcome) if self._django else outcome)
+            if self._django:
+                outcome = self._django.without_waits(outcome)
+            self._outcomes.append(outcome)
 
     def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
         """Consult the registry about the lanes whose routes begin here, unless this instance can simply run them."""
-        lanes = [
-            lane
-            for lane in lanes
-            if lane.queue.server == self._server and (self._has_helpers or not self._runs_here(lane, {}))
-        ]
-        return self._call_on_io_thread(partial(self._remote.plan, lanes)) if lanes else {}
+        to_plan = []
+        for lane in lanes:
+            begins_here = lane.queue.server == self._server
+            if begins_here and (self._has_helpers or not self._runs_here(lane, {})):
+                to_plan.append(lane)
+        if not to_plan:  # the usual case, which saves two thread switches
+            return {}
+        return self._call_on_io_thread(partial(self._remote.plan, to_plan))
 
     def _runs_here(self, lane: Lane, plans: Mapping[Lane, Plan]) -> bool:
+        """Whether `LocalRunner` may run the lane's tasks."""
         if lane.target.server != self._server or not can_claim(self._claimable, lane):
             return False
-        is_checked = len(lane.queue.route) == 1 or lane.queue.server != self._server
-        return is_checked or (lane in plans and plans[lane].is_stagewise)
+        if len(lane.queue.route) == 1:
+            return True
+        if lane.queue.server != self._server:  # the route's first server has checked it, before passing the tasks on
+            return True
+        return lane in plans and plans[lane].is_stagewise
+
+    def _may_run_elsewhere(self, lane: Lane, plans: Mapping[Lane, Plan]) -> bool:
+        """Whether the lane's tasks cannot run here, or an instance without a dispatcher has room for some too."""
+        return not self._runs_here(lane, plans) or (lane in plans and plans[lane].room != 0)
 
     def _owner_of(self, lane: Lane) -> str:
         """Return the server whose dispatchers should have the lane's tasks."""
@@ -290,11 +366,12 @@ class Dispatcher:
 
     def _can_pass_on(self, lanes: Sequence[Lane], plans: Mapping[Lane, Plan]) -> bool:
         """Whether one of the lanes has room through the client, or may belong to another server."""
-        return any(
-            lane.queue.server != self._server
-            or (lane in plans and (plans[lane].room or lane.target.server != self._server))
-            for lane in lanes
-        )
+        for lane in lanes:
+            if lane.queue.server != self._server:  # it cannot run here, so it goes back to its first server
+                return True
+            if lane in plans and (plans[lane].room or lane.target.server != self._server):
+                return True
+        return False
 
     def _commit(
         self, offers: Sequence[Offer], remote: Sequence[Lane], plans: Mapping[Lane, Plan]
@@ -302,9 +379,8 @@ class Dispatcher:
         """Run the transaction of `_exchange`. Returns the tasks to settle, and the claims to start on this instance."""
         outcomes, claims = self._outcomes, self._claims
         touched = {*remote, *(outcome.claim.lane for outcome in outcomes)}
-        reads_roster = bool(self._local.failing) or any(
-            stage.server != self._server for lane in touched for stage in lane.queue.route
-        )
+        # Where these tasks go depends on the other dispatchers, which may have changed since the last heartbeat.
+        reads_roster = bool(self._local.failing) or any(map(self._involves_other_servers, touched))
         claims.serial += 1
         try:
             with self._transaction() as tx:
@@ -312,6 +388,7 @@ class Dispatcher:
                 if reads_roster:
                     self._roster.read(tx)
                 to_settle = claims.record(tx, outcomes, self._owner_of) if outcomes else []
+                # A suspect's turn has ended, or one more crash may have made a new suspect.
                 if any(outcome.claim.crashes >= SUSPECT_CRASHES - 1 for outcome in outcomes):
                     claims.release_suspect(tx)
                 if self._must_scan:
@@ -324,11 +401,17 @@ class Dispatcher:
         except PalmError:
             self._unconfirmed.append(claims.serial)
             raise
+
+        # The transaction has committed.
         self._progress.forget(stored)
-        self._outcomes = []
+        self._outcomes = []  # before `_accept`, which may add to them
         if self._django:
             self._django.on_stored(outcomes)
-        ended = {outcome.claim.claim_id for outcome in outcomes if not (type(outcome) is Failed and outcome.is_running)}
+        ended = set[ClaimId]()
+        for outcome in outcomes:
+            is_overdue = type(outcome) is Failed and outcome.is_running  # its claim lasts until the function returns
+            if not is_overdue:
+                ended.add(outcome.claim.claim_id)
         self._held -= ended
         self._revoked -= ended
         if outcomes:
@@ -336,21 +419,28 @@ class Dispatcher:
         if reads_roster:
             self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
         for lane, claimed in sent.items():
-            if claimed := self._accept(claimed, plans, is_local=False):
-                self._core.world.submit(partial(self._remote.send, lane, claimed, self._lease_until))
+            runnable = self._accept(claimed, plans, is_local=False)
+            if runnable:
+                self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease_until))
         return to_settle, self._accept(local, plans, is_local=True)
 
+    def _involves_other_servers(self, lane: Lane) -> bool:
+        return any(stage.server != self._server for stage in lane.queue.route)
+
     def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> list[Claim]:
+        """Claim as many tasks as this instance has offered room for."""
         counts = Counter[Lane]()
         for offer in offers:
             if self._last_chance.allows(offer.lane, self._held):
                 counts[offer.lane] += offer.tasks
+        if not counts:  # `vet` would forget the suspect that is waiting for its turn
+            return []
         claimed = []
         for lane, count in counts.items():
             if lane in self._lanes.pending:
-                is_failing = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
-                claimed += self._lanes.claim(tx, lane, count, leaves_retries=is_failing)
-        return self._last_chance.vet(tx, claimed, self._held) if counts else []
+                fails_only_here = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
+                claimed += self._lanes.claim(tx, lane, count, leaves_retries=fails_only_here)
+        return self._last_chance.vet(tx, claimed, self._held)
 
     def _runs_in_process(self, lane: Lane) -> bool:
         children = self._instance.invoker.children
@@ -359,17 +449,21 @@ class Dispatcher:
 
     def _pass_on(self, tx: TaskTransaction, lane: Lane, plan: Plan | None) -> list[Claim]:
         """Move the lane's tasks to the server that should have them, or claim some to send through the client."""
-        is_home, owner = lane.queue.server == self._server, self._owner_of(lane)
-        if lane not in self._lanes.pending or (is_home and plan is None):
+        if lane not in self._lanes.pending:
             return []
+        begins_here = lane.queue.server == self._server
+        if begins_here and plan is None:  # the route is waiting for a server or a function
+            return []
+        owner = self._owner_of(lane)
         if owner != self._server and (plan is None or plan.is_stagewise):
             self._lanes.move(tx, lane, owner)
-        elif plan is not None and plan.room:
-            # Only a dispatcher's own instance shows when a function has returned, so keep the tasks with keys for one.
-            if plan.is_stagewise and any(member.can_claim(lane) for member in self._all_dispatchers().values()):
-                return self._lanes.claim_keyless(tx, lane, plan.room)
-            return self._lanes.claim(tx, lane, plan.room)
-        return []
+            return []
+        if plan is None or not plan.room:
+            return []
+        # Only a dispatcher's own instance shows when a function has returned, so keep the tasks with keys for one.
+        if plan.is_stagewise and any(member.can_claim(lane) for member in self._all_dispatchers().values()):
+            return self._lanes.claim_keyless(tx, lane, plan.room)
+        return self._lanes.claim(tx, lane, plan.room)
 
     def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
         """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
@@ -383,23 +477,32 @@ class Dispatcher:
         return runnable
 
     def _may_have_run_once(self, claim: Claim, plan: Plan | None, is_local: bool) -> bool:
-        if plan is not None and (plan.has_once if claim.was_claimed_whole else plan.is_once):
-            return True
+        """Whether the claim that has crashed may have started an at-most-once stage."""
+        if plan is not None:
+            # An earlier release's claim covered the whole rest of the route.
+            covered_once = plan.has_once if claim.was_claimed_whole else plan.is_once
+            if covered_once:
+                return True
         if self._django:
             return self._django.is_at_most_once(claim)
         return is_local and options_of(self._instance.functions[claim.lane.target.function]).at_most_once
 
     def _settle(self, numbers: Collection[int]) -> None:
-        found, late = [], []
+        """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""
+        unchecked: list[int] = []
+        late: list[int] = []
         if self._must_expire or self._check_from is not None:
             with self._transaction() as tx:
-                found = [] if self._check_from is None else blocking.unchecked(tx, self._check_from)
-                late = blocking.past_deadline(tx, self._server) if self._must_expire or found else []
-                numbers = {*numbers, *found, *blocking.expire(tx, late)}
-                if len(found) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
-                    numbers.update(blocking.unchecked(tx, found[-1], newest=True))
+                if self._check_from is not None:
+                    unchecked = blocking.unchecked(tx, self._check_from)
+                if self._must_expire or unchecked:
+                    late = blocking.past_deadline(tx, self._server)
+                numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
+                if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
+                    numbers.update(blocking.unchecked(tx, unchecked[-1], newest=True))
         blocking.settle(self._transaction, numbers)
-        self._check_from = found[-1] + 1 if len(found) == MAX_SWEEP_TASKS else None
+        # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
+        self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
         self._must_expire = len(late) == MAX_SWEEP_TASKS
 
     # -- the lease ----------------------------------------------------------------------------------------------------
@@ -409,28 +512,32 @@ class Dispatcher:
         dead = self._roster.find_dead(self._registered)
         self._missing = self._call_on_io_thread(self._remote.missing_functions) if self._lanes.pending else {}
         self._claimable = self._local.claimable()
+        # The lease counts from before the transaction, because the reply to its commit may arrive after a takeover.
         began_at, began_ns = time.monotonic(), self._host.now()
         with self._transaction() as tx:
             missing = {lane.queue.text: str(error) for lane, (error, _) in self._missing.items()}
             was_listed = self._roster.beat(tx, self._instance.functions, self._claimable, self._local.failing, missing)
             # If this dispatcher was taken for dead, a takeover may be in progress.
-            stored = self._claims.held(tx, locks=not was_listed)
-            unknown = stored.keys() - self._held
+            is_running = self._claims.held(tx, locks=not was_listed)
+            unknown = is_running.keys() - self._held
             self._end_unknown_claims(tx, unknown)
             self._roster.remove(tx, dead)
             if self._django:
                 self._django.declarations.reconcile(tx, self._id)
         if self._django:
             self._django.declarations.on_committed()
-        if revoked := {claim for claim in self._held - self._revoked if not stored.get(claim)}:
+        # Revoke before the lease is renewed, so that a claim that was taken over cannot start under the new one.
+        revoked = {claim for claim in self._held - self._revoked if not is_running.get(claim)}
+        if revoked:
             self._revoked |= revoked
             self._host.submit(partial(self._local.revoke, revoked))
             self._core.world.submit(partial(self._remote.revoke, revoked))
         self._lease_until = began_ns + int(LEASE_S * 1e9)
+        # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
-        if dead or unknown:
-            self._sweep_at = self._swept_at = -inf
+        if dead or unknown:  # their tasks must be taken over, or found again
+            self._request_full_sweep()
         self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
         # A Django worker that this journal does not list runs the tasks of another database.
         self._has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
@@ -439,13 +546,15 @@ class Dispatcher:
         """End claims that only the journal lists. If their commit got no reply, they have not started. Otherwise the
         journal has lost the commits that ended them, and they may have run.
         """
-        self._claims.undo(tx, [claim for claim in claims if claim[1] in self._unconfirmed])
-        self._claims.abandon(tx, claims)
+        unstarted = [(number, serial) for number, serial in claims if serial in self._unconfirmed]
+        self._claims.undo(tx, unstarted)
+        self._claims.abandon(tx, claims)  # counts a crash for those that are still running
 
     def _all_dispatchers(self) -> dict[str, Member]:
         return {**self._roster.others, self._id: Member(self._server, time.time(), None, self._claimable, ())}
 
     def _registered(self) -> set[str] | None:
+        """Return the ids of the instances in the registry, or None if it is unavailable."""
         with suppress(PalmError):
             instances = self._core.run_steps(
                 lambda wake: self._core.await_on_io_thread(wake, ClientEngine.instances, HEARTBEAT_INTERVAL_S / 2)
@@ -457,8 +566,9 @@ class Dispatcher:
         with self._transaction() as tx:
             correct_schedules(tx.raw, tx.namespace, self._server, tx.now)
             before, self._snapshot = self._snapshot, timers.oldest_snapshot(tx)
-            is_slow = before is not None and before == self._snapshot
-            if is_slow and time.monotonic() - self._swept_at < SNAPSHOT_SWEEP_INTERVAL_S:
+            is_snapshot_held = before is not None and before == self._snapshot
+            if is_snapshot_held and time.monotonic() - self._swept_at < SNAPSHOT_SWEEP_INTERVAL_S:
+                # Searching from the remembered positions skips the dead index entries that the snapshot keeps.
                 self._lanes.poll()
                 self._due_at = timers.next_due(tx, self._server, self._due_since, self._declared)
             else:
@@ -470,11 +580,14 @@ class Dispatcher:
             self._signal.set()
 
     def _search_table(self, tx: TaskTransaction) -> None:
+        """Find all work without relying on notices. `_scan` follows the steps that can make tasks ready."""
         claims, server = self._claims, self._server
-        if count := claims.take_over(tx):
+        count = claims.take_over(tx)
+        if count:
             log.warning("took over %d running tasks of %s from a dispatcher that has died", count, server)
+        can_claim_tasks = {other.server for other in self._roster.others.values() if other.claimable}
         for later in later_servers(tx.raw, tx.namespace, server):
-            if not any(other.server == later and other.claimable for other in self._roster.others.values()):
+            if later not in can_claim_tasks:
                 claims.recall(tx, later)
         claims.release_suspect(tx)
         if self._django:
@@ -497,16 +610,16 @@ class Dispatcher:
         """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
         running = self._local.unfinished() + self._call_on_io_thread(self._remote.stop)
         self._collect_outcomes()
-        self._outcomes += [
-            Failed(claim, fate_unknown_error(claim.id), is_running=True)
-            for claim, once in running
-            if once or (self._django and self._django.is_at_most_once(claim))
-        ]
+        for claim, is_once in running:
+            if is_once or (self._django and self._django.is_at_most_once(claim)):  # it must not be queued again
+                self._outcomes.append(Failed(claim, fate_unknown_error(claim.id), is_running=True))
         with self._transaction() as tx:
             self._progress.store(tx, None)
             to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []
             self._claims.interrupt(tx, [claim.claim_id for claim, _ in running], self._stop_cause)
-            self._claims.undo(tx, [claim for claim, is_running in self._claims.held(tx).items() if is_running])
+            # Whatever the journal still lists as running has never reached a runner.
+            unstarted = [claim for claim, is_running in self._claims.held(tx).items() if is_running]
+            self._claims.undo(tx, unstarted)
             self._roster.leave(tx, holds_claims=bool(self._claims.held(tx)))
         blocking.settle(self._transaction, to_settle)
 
