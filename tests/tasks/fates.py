@@ -9,7 +9,7 @@ import os
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import combinations, pairwise
+from itertools import combinations
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -52,6 +52,8 @@ class Fates(Tasks):
     """A subclass starts `workers`, and implements `send` and `enqueue_quick`."""
 
     workers: list[str]
+    coordinates_rates = True
+    """False if each worker only keeps to its share, so that all may start a task at the same moment."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -205,11 +207,15 @@ class Fates(Tasks):
 
     def check_rate(self) -> None:
         runs = sorted((run for run in self.history.runs.values() if run.function == "limited"), key=lambda r: r.start)
-        for first, second in pairwise(runs):
+        for first, second in combinations(runs, 2):
+            if first.worker != second.worker and not self.coordinates_rates:
+                continue
             if first.process != second.process:
                 reach("a rate spans two processes")
             is_excused = self.history._had("rollback", None, first.start - LEASE_S, second.start)
             is_excused |= self.history._had("freeze", None, first.start - LEASE_S, first.start)
+            if not self.coordinates_rates:  # the last start is in the registry
+                is_excused |= self.history._had("registry", None, first.start - LEASE_S, second.start)
             assert second.start - first.start >= INTERVAL_S - LEASE_S or is_excused, f"over the rate: {second}"
 
     def heal_and_check(self) -> None:

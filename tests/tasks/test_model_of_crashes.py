@@ -44,6 +44,8 @@ class Crashing(Observed):
 
 
 class CrashingTasks(Fates):
+    coordinates_rates = False
+
     @initialize(seed=st.integers(0, 1_000), has_faults=st.booleans(), instances=st.sampled_from([1, 1, 2]))
     def start(self, seed: int, has_faults: bool, instances: int) -> None:
         Observed.machine, self.has_faults = self, has_faults
