@@ -45,14 +45,14 @@ _INSERT = "self.db.execute('INSERT INTO ids DEFAULT VALUES RETURNING id').fetcha
 _SQLITE = """self.db = sqlite3.connect('app.db', isolation_level=None)
         self.db.execute('CREATE TABLE IF NOT EXISTS ids (id INTEGER PRIMARY KEY)')"""
 _POSTGRES = """import psycopg
-        self.db = psycopg.connect(host='127.0.0.1', port=os.environ['SERVICE_PORT'], autocommit=True)
-        self.db.execute('SELECT pg_advisory_xact_lock(1); CREATE TABLE IF NOT EXISTS ids (id SERIAL)')"""
+        self.connect = lambda: psycopg.connect(host='127.0.0.1', port=os.environ['SERVICE_PORT'], autocommit=True)
+        self.connect().execute('SELECT pg_advisory_xact_lock(1); CREATE TABLE IF NOT EXISTS ids (id SERIAL)')"""
 ID_SOURCES = {
     "uuid": ("pass", "uuid.uuid4()"),
     "redis": ("import redis; self.db = redis.Redis('127.0.0.1', os.environ['SERVICE_PORT'])", "self.db.incr('ids')"),
     "store": ("pass", "self.store.increment('ids')"),
     "sqlite": (_SQLITE, _INSERT),
-    "postgres": (_POSTGRES, _INSERT),
+    "postgres": (_POSTGRES, _INSERT.replace("self.db", "self.connect()")),
 }
 """For each source of ids, the constructor's statement and the expression for a new id."""
 
