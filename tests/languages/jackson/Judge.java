@@ -2,6 +2,8 @@ import com.fasterxml.jackson.annotation.JsonFormat;
 import com.fasterxml.jackson.databind.*;
 import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.fasterxml.jackson.databind.node.*;
+import com.fasterxml.jackson.databind.ser.impl.*;
+import io.palm.Json;
 import io.palm.PayloadType;
 import java.lang.reflect.*;
 import java.math.BigDecimal;
@@ -16,14 +18,18 @@ import java.util.stream.Stream;
  * both outcomes. It also reads variants of the text, in which the field `theValue` is null, missing and so on.
  */
 public class Judge {
+    static final SimpleFilterProvider FILTERS = new SimpleFilterProvider()
+        .addFilter("parts", SimpleBeanPropertyFilter.serializeAllExcept("x", "floor", "thread"))
+        .addFilter("value", SimpleBeanPropertyFilter.serializeAllExcept("theValue"));
     /** Spring Boot's settings, and PALM's documented form of BigDecimal. */
-    static final ObjectMapper PLAIN = JsonMapper.builder().findAndAddModules()
+    static final ObjectMapper PLAIN = JsonMapper.builder().findAndAddModules().filterProvider(FILTERS)
         .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS, SerializationFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
         .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES, DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
         .withConfigOverride(BigDecimal.class, decimal -> decimal.setFormat(JsonFormat.Value.forShape(JsonFormat.Shape.STRING)))
         .build();
 
     public static void main(String[] arguments) throws Exception {
+        Json.useMapper(Json.newMapper().setFilterProvider(FILTERS));
         for (int i = 0; i < Integer.parseInt(arguments[0]); i++) {
             Method function = Class.forName("Case" + i).getDeclaredMethod("value");
             System.out.println(PLAIN.writeValueAsString(compare(function)));
@@ -50,7 +56,7 @@ public class Judge {
 
     /** Checks the type as a server does when it starts. */
     static void checkResultType(Class<?> type) throws Exception {
-        Method check = io.palm.Json.class.getDeclaredMethod("checkWritable", Type.class);
+        Method check = Json.class.getDeclaredMethod("checkWritable", Type.class);
         check.setAccessible(true);
         if (check.invoke(null, type) instanceof String refusal) {
             throw new IllegalArgumentException(refusal);

@@ -67,6 +67,13 @@ class Busy {
     public Thread thread;
 }
 
+@JsonFilter("parts")
+@JsonTypeInfo(use = JsonTypeInfo.Id.NAME)
+class Filtered {
+    public int id = 1;
+    public Thread thread;
+}
+
 interface Animal {}
 
 @JsonTypeName("cat")

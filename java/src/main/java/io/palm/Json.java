@@ -1,5 +1,6 @@
 package io.palm;
 
+import com.fasterxml.jackson.annotation.JsonFilter;
 import com.fasterxml.jackson.core.JsonFactory;
 import com.fasterxml.jackson.core.JsonFactoryBuilder;
 import com.fasterxml.jackson.core.JsonGenerator;
@@ -122,12 +123,20 @@ public final class Json {
         if (serializer instanceof ContainerSerializer || serializer instanceof ReferenceTypeSerializer) {
             checkWritable(type.getContentType(), owner, provider, seen);
         }
+        if (hasFilter(type, owner, provider)) {
+            return; // the filter chooses the fields, which are checked when they are written
+        }
         for (var properties = serializer.properties(); properties.hasNext(); ) {
             // With @JsonSerialize, the declared type may not be what is written.
             if (properties.next() instanceof BeanPropertyWriter property && property.getAnnotation(JsonSerialize.class) == null && !property.hasSerializer()) {
                 checkWritable(property.getType(), property, provider, seen);
             }
         }
+    }
+
+    private static boolean hasFilter(JavaType type, BeanProperty owner, SerializerProvider provider) {
+        boolean isOnField = owner != null && owner.getAnnotation(JsonFilter.class) != null;
+        return isOnField || provider.getConfig().introspectClassAnnotations(type).getClassInfo().hasAnnotation(JsonFilter.class);
     }
 
     /** Jackson caches a serializer before it sets up the fields. After a failure, it would use it without their converters. */
