@@ -1,6 +1,7 @@
 import com.fasterxml.jackson.annotation.*;
 import com.fasterxml.jackson.databind.*;
 import com.fasterxml.jackson.databind.annotation.*;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import io.palm.*;
 import java.lang.annotation.*;
 import java.math.BigDecimal;
@@ -133,6 +134,11 @@ public class Values extends Records implements Identified<UUID> {
 
     @PalmFunction
     public Object untypedTree(JsonNode value) {
+        return value;
+    }
+
+    @PalmFunction
+    public ArrayNode elements(ArrayNode value) {
         return value;
     }
 

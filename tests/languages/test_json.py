@@ -152,9 +152,16 @@ def test_number_has_one_length_limit_whether_it_is_quoted_or_not(client: Client,
 
 def test_tree_or_path_is_one_result_although_it_is_iterable(client: Client) -> None:
     for tree in ({"a": 1, "b": [2, None]}, [1, 2], {}, 7):
-        assert echo(client, "tree", tree) == echo(client, "untypedTree", tree) == tree
+        assert echo(client, "tree", tree) == tree
+        assert isinstance(tree, list) or echo(client, "untypedTree", tree) == tree
     assert echo(client, "path", "/no/such") == "file:///no/such"
-    assert list(client.stream("values.branches", [1, 2])) == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("function", ["elements", "untypedTree", "branches"])
+def test_array_node_is_a_result_for_each_element(client: Client, function: str) -> None:
+    """Programs for 0.5.0 stream these results, or pass them to the next stage."""
+    for array in ([], [[1]], [{"a": 1}, "x", None, 2.5]):
+        assert [json.loads(result) for result in client.stream(f"values.{function}", array)] == array
 
 
 def test_inherited_generic_types_are_those_that_the_server_chose(client: Client) -> None:

@@ -20,6 +20,7 @@ import java.util.stream.Stream;
  */
 final class Types {
     private static final Set<String> ONE_VALUE = Set.of("com.fasterxml.jackson.databind.JsonNode", "tools.jackson.databind.JsonNode");
+    private static final String ARRAY_NODE = "com.fasterxml.jackson.databind.node.ArrayNode";
 
     private final Map<Type, Type> arguments = new HashMap<>();
 
@@ -67,7 +68,10 @@ final class Types {
 
     /** Returns whether a class is one JSON value although it is Iterable. Iterating over a JSON object would lose its keys. */
     static boolean isOneValue(Class<?> type) {
-        return type != null && (Path.class.isAssignableFrom(type) || ONE_VALUE.contains(type.getName()) || isOneValue(type.getSuperclass()));
+        if (type == null || type.getName().equals(ARRAY_NODE)) { // its items lose nothing, and programs for 0.5.0 expect them
+            return false;
+        }
+        return Path.class.isAssignableFrom(type) || ONE_VALUE.contains(type.getName()) || isOneValue(type.getSuperclass());
     }
 
     private void bind(Type type) {
