@@ -22,8 +22,8 @@ MAX_ERROR_LENGTH = 300
 
 MIN_INTERVAL_S = 0.5
 IDLE_FACTOR = 20
-"""The pause between reads of the journal, as a multiple of the duration of the last read. A read can be slow, because
-it may count millions of tasks. Pausing longer after a slow read limits the load on the database.
+"""The pause between reads of the journal, as a multiple of the shorter of the last two reads. Counting millions of
+tasks is always slow, and a longer pause limits the load. A single slow read may only have waited for a lock.
 """
 
 WAIT_S = 0.5
@@ -78,6 +78,7 @@ class JournalWatch:
         self._view = JournalView()
         self._reading: asyncio.Task[None] | None = None
         self._stale_at = 0.0
+        self._last_read_s = 0.0
         self._failures: object = None
         """A summary of the failed tasks at the last read. They are grouped again only if it changes."""
 
@@ -110,7 +111,9 @@ class JournalWatch:
                     last_failures=self._last_failures(),
                 )
                 self._failures = failures
-                pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - started_at))
+                read_s = time.monotonic() - started_at
+                pause_s = max(pause_s, IDLE_FACTOR * min(read_s, self._last_read_s))
+                self._last_read_s = read_s
             else:
                 self._view = self._view._replace(last_failures={})
         except PalmError as error:
