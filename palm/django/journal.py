@@ -105,18 +105,15 @@ class DjangoJournal:
     def _atomic(self, read_only: bool) -> Iterator[None]:
         """Join the caller's transaction, or else begin one with PALM's isolation level and durability."""
         is_own = self.dialect == "postgresql" and not self._is_in_transaction
-        cancelled_wait, raw = replication.CancelledWait(self.url), self._connection.connection
         with ExitStack() as stack:
-            if is_own and hasattr(raw, "add_notice_handler"):  # psycopg2 has none
-                raw.add_notice_handler(cancelled_wait.on_notice)
-                stack.callback(raw.remove_notice_handler, cancelled_wait.on_notice)
+            if is_own:
+                stack.enter_context(replication.checking_commits(self._connection.connection, self.url))
             if is_own or not read_only:
                 # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
                 stack.enter_context(transaction.atomic(self._alias, savepoint=False))
             if is_own:
                 self._begin(_BEGIN_READING if read_only else _BEGIN_WRITING)
             yield
-        cancelled_wait.check()
 
     def _begin(self, statements: Sequence[str]) -> None:
         may_prepare = self._connection.features.uses_server_side_binding  # which takes one statement at a time

@@ -6,7 +6,8 @@ visible although a failover would lose it. Finding a row therefore does not prov
 
 from __future__ import annotations
 
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, Iterator
 
 from palm.errors import JournalError
 
@@ -44,6 +45,21 @@ class CancelledWait:
         has_happened, self._has_happened = self._has_happened, False
         if has_happened:
             raise JournalError(f"the journal {self._url} is unavailable: no standby has the commit", "unavailable")
+
+
+@contextmanager
+def checking_commits(connection: Any, url: str) -> Iterator[None]:
+    """Raise JournalError if the block commits on an application's connection, and the commit's wait is cancelled."""
+    if not hasattr(connection, "add_notice_handler"):  # psycopg2 has none
+        yield
+        return
+    cancelled_wait = CancelledWait(url)
+    connection.add_notice_handler(cancelled_wait.on_notice)
+    try:
+        yield
+    finally:
+        connection.remove_notice_handler(cancelled_wait.on_notice)
+    cancelled_wait.check()
 
 
 def behind_error(url: str) -> JournalError:

@@ -1,6 +1,6 @@
 """Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
 
-The module uses only the connection's `cursor()`, with `%s` placeholders. Exceptions from the database driver propagate
+The module needs only the connection's `cursor()`, with `%s` placeholders. Exceptions from the database driver propagate
 unchanged, so that the application can handle them, for example by retrying its transaction.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Iterator, Mapping, Sequence
 
 from palm.errors import BadRequest
-from palm.journal.replication import AWAIT_STANDBYS
+from palm.journal.replication import AWAIT_STANDBYS, checking_commits
 from palm.tasks.insertion import Insertion
 from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.requests import Statement
@@ -30,7 +30,10 @@ def create_tables(operations: TaskOperations) -> None:
 
 def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
-    with _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor:
+    with (
+        _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor,
+        checking_commits(prepared.connection, operations.table.journal.url),  # it may be in autocommit mode
+    ):
         for insertion in _insertions(operations, prepared):
             found = []
             if insertion.can_be_absorbed:
@@ -44,13 +47,14 @@ def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
 async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
     async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
-        for insertion in _insertions(operations, prepared):
-            found = []
-            if insertion.can_be_absorbed:
-                await cursor.execute(*_lookup(insertion))
-                found = await cursor.fetchall()
-            for sql, rows in _statements(insertion, found, ids):
-                await cursor.executemany(sql, rows)
+        with checking_commits(prepared.connection, operations.table.journal.url):
+            for insertion in _insertions(operations, prepared):
+                found = []
+                if insertion.can_be_absorbed:
+                    await cursor.execute(*_lookup(insertion))
+                    found = await cursor.fetchall()
+                for sql, rows in _statements(insertion, found, ids):
+                    await cursor.executemany(sql, rows)
     return ids
 
 

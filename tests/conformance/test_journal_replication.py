@@ -92,11 +92,17 @@ def test_no_operation_succeeds_without_the_standby_even_if_its_work_is_done(pair
     pair.configure(pair.primary, "client_min_messages", "error")
     with closing(open_journal(pair.primary)) as journal, closing(Client(journal=pair.primary)) as late:
         table = TaskTable(journal, "palm")
+
+        def enqueue_with_autocommit() -> None:
+            with psycopg.connect(pair.primary, autocommit=True) as connection:
+                client.enqueue("mail.send", id="own", connection=connection)
+
         operations = {
             "enqueue": partial(client.enqueue, "mail.send", id="new"),
             "enqueue without id": partial(late.enqueue, "mail.send"),
             "enqueue with key": partial(client.enqueue, "mail.send", id="keyed", key="k"),
             "enqueue with after": partial(client.enqueue, "mail.send", id="child", after="new"),
+            "enqueue with autocommit": enqueue_with_autocommit,
             "enqueue_many": partial(client.enqueue_many, "mail.send", [1, 2], ids=[1, 2]),
             "every": partial(client.every, "0 0 * * *", "mail.send", name="new"),
             "unschedule": partial(client.unschedule, "old"),
