@@ -1,12 +1,17 @@
 """The CPU time of a named job from one CSV file to another through a function with dataclass hints.
 
 It counts the client and the server. The baseline is a loop with the `csv` module that calls the same function.
+
+`python -m bench.csv_job [ROWS]` prints the share of the client's CPU time that goes to the final merge of a job that
+writes one CSV file and one Parquet file.
 """
 
 from __future__ import annotations
 
 import csv
 import os
+import sys
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from functools import partial
@@ -53,8 +58,7 @@ def costs(etcd: str | None, servers: list[int], rows: int) -> Iterator[float]:
     run, pids = _in_loop if etcd is None else partial(_on_palm, etcd), [os.getpid(), *servers]
     with journal_folder() as folder:
         source, expected = Path(folder, "in.csv"), Path(folder, "expected.csv")
-        lines = (f"{n},customer {n % 1000},{n % 9 + 1},{n % 400 / 4}\n" for n in range(rows))
-        source.write_text("id,customer,quantity,price\n" + "".join(lines))
+        _write_orders(source, rows)
         _in_loop(source, expected)
         while True:
             with journal_folder() as state:
@@ -63,6 +67,35 @@ def costs(etcd: str | None, servers: list[int], rows: int) -> Iterator[float]:
                 used_s = cpu_s(pids) - begin_s
                 assert sorted(sink.read_text().splitlines()) == sorted(expected.read_text().splitlines()), "wrong rows"
             yield used_s / rows * 1e6
+
+
+class _TimedFiles(palm.Files):
+    merge_s = 0.0
+
+    def finish(self) -> None:
+        begin_s = time.thread_time()
+        super().finish()
+        self.merge_s = time.thread_time() - begin_s
+
+
+def print_merge_share(rows: int) -> None:
+    with Fleet() as fleet, journal_folder() as folder:
+        etcd, source = fleet.registry(), Path(folder, "in.csv")
+        fleet.server("billing", etcd, "bench.csv_job:Billing")
+        ask("bench.client:instances", etcd=etcd, server="billing", count=1)
+        _write_orders(source, rows)
+        sinks = {suffix: _TimedFiles(Path(folder, f"out.{suffix}")) for suffix in ("csv", "parquet")}
+        with palm.Client(etcd, journal=f"{folder}/journal.db") as client:
+            begin_s = time.process_time()
+            client.run("invoices", palm.Files(source), "billing.bill", into=list(sinks.values()))
+            used_s = time.process_time() - begin_s
+    for suffix, sink in sinks.items():
+        print(f"merging {suffix}: {sink.merge_s / used_s:.0%} of the client's {used_s:.1f} s of CPU time")
+
+
+def _write_orders(path: Path, rows: int) -> None:
+    lines = (f"{n},customer {n % 1000},{n % 9 + 1},{n % 400 / 4}\n" for n in range(rows))
+    path.write_text("id,customer,quantity,price\n" + "".join(lines))
 
 
 def _on_palm(etcd: str, source: Path, sink: Path) -> None:
@@ -78,3 +111,7 @@ def _in_loop(source: Path, sink: Path) -> None:
         for row in csv.DictReader(orders):
             order = Order(int(row["id"]), row["customer"], int(row["quantity"]), float(row["price"]))
             writer.writerow(vars(bill(order)))
+
+
+if __name__ == "__main__":
+    print_merge_share(int(sys.argv[1]) if sys.argv[1:] else 1_000_000)
