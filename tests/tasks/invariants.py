@@ -90,6 +90,13 @@ class History:
     missing: list[tuple[str, str, float]] = field(default_factory=list)
     absorbed: list[tuple[str, float]] = field(default_factory=list)
     """The tasks that `enqueue` has returned because of `unique`, and when it was called."""
+    reached: set[str] = field(default_factory=set)
+
+    def reach(self, state: str) -> None:
+        """Count a rare state once for this history, however often it is checked."""
+        if state not in self.reached:
+            self.reached.add(state)
+            reach(state)
 
     def add(self, event: str, at: float, **fields: Any) -> None:
         """Record a line of the workload's log."""
@@ -162,9 +169,9 @@ class History:
                     limits = [self._order(task).limit for task in tasks]
                     assert len(tasks) <= min(limits), f"{run} started while {key} was taken by {sorted(tasks)}"
                     if len(tasks) == min(limits) > 1:
-                        reach("a key is at its limit")
+                        self.reach("a key is at its limit")
                     if len(set(limits)) > 1:
-                        reach("tasks with different limits run together")
+                        self.reach("tasks with different limits run together")
 
     def _occupants(self, runs: list[Run], at: float) -> set[str]:
         """Return the tasks whose functions are running at that time, or that are between two stages or tries."""
@@ -226,7 +233,7 @@ class History:
                 if index and last.stage == run.stage and last.reports:
                     was_disturbed = self._was_disturbed(last.worker, last.start - LEASE_S, run.start)
                     assert was_disturbed or run.checkpoint == last.reports[-1].value, f"lost its checkpoint: {run}"
-                    reach("a try starts with a checkpoint")
+                    self.reach("a try starts with a checkpoint")
 
     def check_reports(self, sample: Sample) -> None:
         """A task shows its latest progress in time, and never a value that was set after a later try had started."""
@@ -237,7 +244,7 @@ class History:
             for run, later in pairwise(runs):
                 stale = [report.value for report in run.reports if report.at > later.start]
                 if stale and not self._may_have_lost_claim(later):
-                    reach("a worker that was taken over sets progress")
+                    self.reach("a worker that was taken over sets progress")
                     assert shown not in stale, f"overwritten by a worker that was taken over: {run}"
             reports = runs[-1].reports
             if reports and reports[-1].at < sample.at - PROGRESS_S:
@@ -305,7 +312,7 @@ class History:
             unblocked = [info for info in unfinished if not info.is_blocked]
             occupants = {info.id for info in unblocked} | running.intersection(ids)
             if len(occupants) > max(1, len(unblocked)):
-                reach("a function of an ended task holds one of several slots")
+                self.reach("a function of an ended task holds one of several slots")
             is_full = len(occupants) >= min(self.orders[id].limit for id in (first, *occupants))
             assert is_full or not all(info.started_at for info in unblocked), f"{first} waits beside a free slot"
 

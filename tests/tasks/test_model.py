@@ -13,23 +13,32 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 import palm
 from palm.errors import BadRequest, JournalError, NoSuchTask
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.tasks import blocking
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation
-from tests.support.rare_states import reach
 from tests.tasks.invariants import LEASE_S, Fault, History, Order, Sample
 from tests.tasks.steps import on_table
 from tests.tasks.workload import FUNCTIONS, Worker
 
 WORKERS = ("front[0]", "front[1]", "back[0]")
 DRAIN_S = 35
+CI_EXAMPLES = 30
+"""About 40 s of CPU time."""
 
 STAGES = st.builds("{}.{}".format, st.sampled_from(["front", "front", "back"]), st.sampled_from(FUNCTIONS))
 ROOMY_STAGES = st.sampled_from(["front.waits", "front.waits", "back.pooled", "front.timed_pool", "back.plain"])
@@ -162,28 +171,22 @@ class Tasks(RuleBasedStateMachine):
         self.sim.run(0.2)
         is_waiting = "SELECT 1 FROM palm_tasks WHERE key = ? AND state = 'scheduled' AND failed_tries > 0"
         if len(self.query(is_waiting, key)) == owners:
-            reach("a task is replayed while its key's owner waits for a retry")
+            self.history.reach("a task is replayed while its key's owner waits for a retry")
         self.operate(owners, "replay")
 
     @rule(
-        stages=st.lists(st.sampled_from(["front.plain", "front.retried", "back.waits"]), min_size=1, max_size=2),
-        changes=st.lists(
-            st.tuples(
-                st.sampled_from([{}, {}, {"delay": 2}, {"delay": 2, "expires": 1}, {"key": "k"}, {"after": None}]),
-                st.sampled_from([0, 0, 0.1, 1.1, 3]),
-            ),
-            min_size=2,
-            max_size=4,
-        ),
+        stages=st.lists(st.sampled_from(["front.retried", "front.plain", "back.waits"]), min_size=1, max_size=2),
+        variants=st.lists(st.sampled_from([{}, {"delay": 2}, {"key": "k"}, {"after": None}]), min_size=1, max_size=2),
+        pause_s=st.sampled_from([1.2, 1.2, 0.1, 3]),
     )
-    def enqueue_unique(self, stages: list[str], changes) -> None:
-        """Enqueue the same task after each of some changes. A `retried` first stage raises once."""
+    def enqueue_unique(self, stages: list[str], variants: list[dict], pause_s: float) -> None:
+        """Enqueue the same task beside one that will expire, and again while it runs or waits for its next step."""
         order = {"seconds": [1] * len(stages), "raises": 0 if stages[0] == "front.retried" else None}
-        for options, pause_s in changes:
-            parents = (self.recent(0),) if "after" in options and self.history.orders else ()
+        for options, wait_s in ({"delay": 2, "expires": 1}, 0), *((one, 0) for one in variants), ({}, 0), ({}, pause_s):
+            self.sim.run(wait_s)
+            parents = (self.recent(0),) if "after" in options else ()
             with suppress(JournalError, NoSuchTask):
                 self.add_unique(stages, order, options | {"after": parents})
-            self.sim.run(pause_s)
 
     def add_unique(self, route: list[str], order: dict, options: dict) -> None:
         name, called_at, twins = f"task {len(self.history.orders)}", self.now, self.twins[tuple(route)]
@@ -194,13 +197,15 @@ class Tasks(RuleBasedStateMachine):
         waiting = [twin for twin in twins if self.query(unclaimed, twin)]
         id = self.client.enqueue(route, order, id=name, unique="product", **options).id
         if id != name:
-            reach("a waiting task absorbs an enqueue")
+            self.history.reach("a waiting task absorbs an enqueue")
             assert id in twins and not options["after"], f"{id} absorbed {name}"
+            for run in self.history._runs_by_task()[id]:
+                assert run.start >= called_at or self.history._may_have_lost_claim(run), f"{run} absorbed {name}"
             self.history.absorbed.append((id, called_at))
         elif not options["after"]:
             assert not any(self.query(unclaimed, twin) for twin in waiting), f"{name} was added beside {waiting}"
             if any(self.query("SELECT 1 FROM palm_tasks WHERE id = ? AND failed_tries > 0", twin) for twin in twins):
-                reach("a unique task is enqueued while its twin is being retried")
+                self.history.reach("a unique task is enqueued while its twin is being retried")
 
     @rule(stage=STAGES, seconds=SECONDS, key=st.sampled_from([None, "k"]))
     def enqueue_one(self, stage: str, seconds: float, key) -> None:
@@ -386,7 +391,7 @@ class Tasks(RuleBasedStateMachine):
 
 TestTasks = Tasks.TestCase
 TestTasks.settings = settings(
-    max_examples=1_000 if os.environ.get("PALM_ALL_EXAMPLES") else 24,
+    max_examples=1_000 if os.environ.get("PALM_ALL_EXAMPLES") else CI_EXAMPLES,
     stateful_step_count=25,
     suppress_health_check=list(HealthCheck),
 )
@@ -402,3 +407,14 @@ TestTasks.pytestmark = [
         "a worker that was taken over sets progress",
     )
 ]
+
+
+@pytest.mark.long
+def test_model_finds_a_replay_that_takes_the_key_of_a_task_between_two_tries(monkeypatch: pytest.MonkeyPatch) -> None:
+    occupants = "AND finished_at IS NULL AND is_blocked = 0 "
+    assert blocking._NEXT_IN_TURN.count(occupants) == 1
+    planted = blocking._NEXT_IN_TURN.replace(occupants, f"{occupants}AND (task.attempts = 0 OR state <> 'scheduled') ")
+    monkeypatch.setattr(blocking, "_NEXT_IN_TURN", planted)
+    as_in_ci = settings(TestTasks.settings, max_examples=CI_EXAMPLES, phases=[Phase.generate])
+    with pytest.raises(AssertionError, match="was taken by"):
+        run_state_machine_as_test(Tasks, settings=as_in_ci)

@@ -280,7 +280,8 @@ def test_soak(site: Site) -> None:
             [f"{random.choice(servers)}.{random.choice(FUNCTIONS)}" for _ in stages],
             [random.choice([0, 0, 0.02, 0.3, 1, 3]) for _ in stages],
             raises=random.choice([None, None, None, 0, 1]),
-            key=random.choice([None, None, *"abcd"]),
+            key=(key := random.choice([None, None, *"abcd"])),
+            limit=random.choice([None, 2, 3]) if key in ("c", "d") else None,
             after=tuple([*history.orders][-random.randint(1, 3) :] if random.random() < 0.15 else ()),
             **random.choice([{}, {}, {"priority": 5}, {"delay": 2}, {"expires": 20}, {"keep": 30}]),
         )
