@@ -22,6 +22,9 @@ RECOVERY_S_AFTER = {"kill": 12, "drain": 8, "freeze": 5, "journal": 5, "rollback
 RECOVERY_S = 45.0
 """The same for any overlap of faults."""
 
+RETRY_S = 12.0
+"""The workload's longest backoff, plus the 10 s for which a worker whose function keeps raising leaves retries."""
+
 PROGRESS_S = 2.0
 """How long a value of `set_progress` may take to become visible."""
 
@@ -286,6 +289,8 @@ class History:
             assert info.state != "running", f"shown as running, but not executing: {info}"
             is_paused = any(target in info.route for target in before.paused + after.paused)
             if info.state != "waiting" or info.is_blocked or info.due_at or is_paused or id not in self.orders:
+                continue
+            if any(isinstance(one.error, palm.HandlerFailed) and one.at > before.at - RETRY_S for one in info.tries):
                 continue
             for worker, server in after.workers.items() & before.workers.items():
                 busy = [run.function for run in active if run.worker == worker]
