@@ -328,6 +328,14 @@ class Case(NamedTuple):
     on_field: Annotation
     on_class: Annotation
 
+    @property
+    def loses_required_field(self) -> bool:
+        """Whether writing and reading drops a field that PALM requires, so that it may reject Jackson's own text."""
+        on_class, on_field = self.on_class.source, self.on_field.source
+        omits_required = on_class.startswith("@JsonInclude(") and "required = true" in on_field
+        ignores_unwrapped = on_class.startswith("@JsonIncludeProperties") and "@JsonUnwrapped(prefix" in on_field
+        return self.on_field.omits or self.on_class.omits or omits_required or ignores_unwrapped
+
     def source(self, name: str) -> str:
         text = SHAPES[self.shape].replace("<N>", name).replace("<C>", self.on_class.source)
         return (

@@ -41,7 +41,7 @@ def assert_same_as_jackson(cases: list[Case], classes: str, folder: Path) -> Non
 def differences(case: Case, outcomes: dict[str, list[str]]) -> Iterator[str]:
     """PALM may reject more than Jackson, but not Jackson's own text, nor an input that an annotation allows."""
     allowed = {*case.on_field.allows, *case.on_class.allows}
-    if not (case.on_field.omits or case.on_class.omits):
+    if not case.loses_required_field:
         allowed |= {"read", "first key"}
     for action, (text, jackson, palm) in outcomes.items():
         if "InvalidDefinitionException" in jackson:

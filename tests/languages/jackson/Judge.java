@@ -97,7 +97,7 @@ public class Judge {
 
     /** Describes a value without Jackson. PALM reads a missing Optional as empty, and a small integer as a Long. */
     static String describe(Object value, List<Object> parents) {
-        if (value == null || value.equals(Optional.empty()) || value.equals(OptionalInt.empty())) {
+        if (value == null || List.of(Optional.empty(), OptionalInt.empty(), OptionalDouble.empty()).contains(value)) {
             return "null";
         } else if (parents.stream().anyMatch(parent -> parent == value)) {
             return "cycle";
