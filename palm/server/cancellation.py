@@ -7,6 +7,7 @@ By default, such a call gets a request to stop, which its own function may ignor
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from contextvars import ContextVar
 from typing import Any
@@ -18,6 +19,8 @@ from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
 from palm.server.awaited_tasks import is_awaited_by, tasks_in_threads
+
+log = logging.getLogger("palm.server")
 
 ORIGIN: ContextVar[Origin | None] = ContextVar("palm.origin", default=None)
 """The origin of the latest nested call in this context."""
@@ -33,7 +36,10 @@ class BlockingWait(Struct):
     work: Work
     invocation: Cancellable
     index: int
-    cancelled_at: int | None = None
+    is_later: bool
+    """Whether the call began after the cancellation, and so may be clean-up."""
+    ends_at: int | None = None
+    has_timed_out: bool = False
 
     def __call__(self) -> Stop | None:
         invocation, index = self.invocation, self.index
@@ -43,12 +49,37 @@ class BlockingWait(Struct):
         cancellable = cancellable_of(self.server, self.work)
         if cancellable:
             return Stop.CANCEL
-        if is_cancelled and invocation.postpone_kill(index):
+        is_due_for_kill = is_cancelled and invocation.postpone_kill(index)
+        if cancellable is False:
+            return None
+        if is_due_for_kill and self._is_overdue():
             # The process will be killed, so the wait must end in time for the function's `finally` blocks.
-            self.cancelled_at = self.cancelled_at or self.work.now()
-            if self.work.now() >= self.cancelled_at + CLEANUP_NS:
-                return Stop.CANCEL
-        return Stop.REQUEST if cancellable is None and _is_on_functions_thread() else None
+            if not self.has_timed_out:
+                warn_of_interruption(self.work)
+            self.has_timed_out = self.work.is_in_final_grace = True
+            return Stop.CANCEL
+        return Stop.REQUEST if not self.is_later and _is_on_functions_thread() else None
+
+    def must_finish(self) -> bool:
+        """The `Origin.must_finish` of a later call."""
+        return self.has_timed_out
+
+    def _is_overdue(self) -> bool:
+        """A call that was in progress has `CLEANUP_NS`, and all later ones share `CLEANUP_NS` from its end."""
+        work, now = self.work, self.work.now()
+        if not self.is_later or work.later_calls_end_at is None:
+            work.later_calls_end_at = now + CLEANUP_NS
+        self.ends_at = self.ends_at or work.later_calls_end_at
+        return now >= self.ends_at
+
+
+def warn_of_interruption(work: Work) -> None:
+    """Log that a function is stopped between two of its effects, although it has not agreed to that."""
+    log.warning(
+        "%s stopped waiting for a nested call and may not finish, because its caller left over %d s ago",
+        work.batch.header.target,
+        CLEANUP_NS // 1_000_000_000,
+    )
 
 
 def cancellable_of(server: object, work: Work) -> bool | None:

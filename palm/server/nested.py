@@ -24,7 +24,7 @@ from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
-from palm.server.cancellation import ORIGIN, BlockingWait, cancellable_of, request_if_awaited
+from palm.server.cancellation import ORIGIN, BlockingWait, cancellable_of, request_if_awaited, warn_of_interruption
 from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
@@ -180,11 +180,16 @@ def _prepare_call(
     )
     if work.is_generating or work.idle_timer is not None:
         origin.must_finish = work.has_idled_out
-    if invocation is None or invocation.is_cancelled(work.index) or invocation.is_requested(work.index):
+    if invocation is None:
+        return None
+    if invocation.is_cancelled(work.index) or invocation.is_requested(work.index):
+        if not (work.awaits or work.is_in_final_grace or cancellable_of(server, work)):
+            origin.watch = wait = BlockingWait(server, work, invocation, work.index, is_later=True)
+            origin.must_finish = wait.must_finish
         return None
     if work.awaits and asyncio._get_running_loop() is not None:
         return work.begin_wait(partial(request_if_awaited, origin, asyncio.current_task()), on_interrupt)
-    origin.watch = BlockingWait(server, work, invocation, work.index)
+    origin.watch = BlockingWait(server, work, invocation, work.index, is_later=False)
     if work.awaits and cancellable_of(server, work) is None:
         return work.begin_wait(partial(request_if_awaited, origin, None))
     return None
@@ -201,6 +206,8 @@ def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | N
 
     def end(error: BaseException | None) -> None:
         calls.end(token, error)
+        if work.is_idle_cancelled and isinstance(error, asyncio.CancelledError):
+            warn_of_interruption(work)
         if error is not None and isinstance(error, JobCancelled) and work.invocation is not None:
             work.invocation.mark_seen(index)  # the function may catch the error, and return a partial result
 

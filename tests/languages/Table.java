@@ -63,6 +63,11 @@ public class Table implements Lifecycle {
         }
     }
 
+    @PalmFunction(cancellable = false, threads = 2)
+    public String protects(String key) {
+        return Palm.call("back.notifies", key + " " + Palm.call("back.outlasts", key, String.class), String.class);
+    }
+
     @PalmFunction(threads = 2)
     public String overlaps(String key) {
         return nests(key);

@@ -28,6 +28,7 @@ const functions = {
   agrees: text((key, { call }) => call("back.polls", key).catch((error) => call("back.notifies", `${key} ${error.message.includes("made this call")}`)), {
     cancellable: true,
   }),
+  protects: text(async (key, { call }) => call("back.notifies", `${key} ${await call("back.outlasts", key)}`), { cancellable: false }),
   overlaps: text(nests, { concurrentCalls: 2 }),
   stalls: text((value, message) => message.call("back.hangs", value), { timeoutMs: 50, retries: 1, backoffMs: 1, concurrentCalls: 2 }),
   enqueues: text(async (gateway) => {

@@ -9,6 +9,7 @@ from functools import cached_property
 
 import palm
 from palm.errors import Overloaded
+from palm.runtime.user_code.envelope import CLEANUP_NS
 
 
 class Unprintable(Exception):
@@ -59,6 +60,10 @@ class Table(palm.RegisteredServer):
             self.call("back.polls", key)
         except palm.JobCancelled as error:
             self.call("back.notifies", f"{key} {'made this call' in str(error)}".lower())
+
+    @palm.function(cancellable=False, process=True)
+    def protects(self, key: str) -> None:
+        self.call("back.notifies", f"{key} {self.call('back.outlasts', key, returns=str)}")
 
     async def overlaps(self, key: str) -> bytes:
         try:
@@ -132,6 +137,12 @@ class Back(palm.RegisteredServer):
             await asyncio.sleep(0.02)
         self.events[f"{key} cancelled"].set()
         return key
+
+    async def outlasts(self, key: str) -> str:
+        """Take longer than a cancelled child process would wait by default."""
+        self.events[f"{key} started"].set()
+        await asyncio.sleep(CLEANUP_NS / 1e9 + 2)
+        return "told" if self.message.cancelled else "whole"
 
     async def relays(self, request: str) -> None:
         route, key = request.split()

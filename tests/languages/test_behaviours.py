@@ -207,6 +207,23 @@ def test_cancellable_function_is_interrupted_instead_of_waiting(deployment: Depl
         assert client.call("back.awaits", f"{key} true")
 
 
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_function_that_is_not_cancellable_waits_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
+    with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
+        sim.serve(Back, name="back")
+        client = sim.client(timeout=60)
+        assert in_python(client, "abandon", "table.protects", "key")
+        assert client.call("back.awaits", "key whole")
+
+
+@pytest.mark.long
+def test_function_that_is_not_cancellable_waits_and_tells_no_call(deployment: Deployment, server: str) -> None:
+    key = uuid4().hex
+    with Client(deployment.cluster.endpoint, timeout=60) as client:
+        assert in_python(client, "abandon", f"{server}.protects", key)
+        assert client.call("back.awaits", f"{key} whole")
+
+
 def test_traceback_includes_the_causes_of_an_error(deployment: Deployment, server: str) -> None:
     with Client(deployment.cluster.endpoint, timeout=60) as client, pytest.raises(HandlerFailed) as caught:
         client.call(f"{server}.wraps", "back.raises")

@@ -1,6 +1,7 @@
 """A cancellation reaches nested calls as a request. `tests/released` compares many more such programs with releases."""
 
 import asyncio
+import random
 import time
 from collections.abc import AsyncIterator
 
@@ -9,6 +10,8 @@ import pytest
 import palm
 from palm.errors import BadRequest, DeadlineExpired, JobCancelled, PalmError
 from palm.testing import simulate
+from tests.support.examples import ALL
+from tests.support.rare_states import reach
 
 EVENTS: list[str] = []
 
@@ -54,6 +57,11 @@ class Back(palm.RegisteredServer):
 
     def notes(self, event: str) -> None:
         EVENTS.append(event)
+
+    async def steps(self, step: tuple[str, float]) -> None:
+        name, seconds = step
+        await asyncio.sleep(seconds)
+        EVENTS.append(f"{name} was told" if name.startswith("protected") and self.message.cancelled else name)
 
     def time_left(self, seconds: float) -> float:
         return self.message.deadline_s
@@ -126,6 +134,22 @@ class Front(palm.RegisteredServer):
             EVENTS.append(self.call("back.sleeps", seconds, returns=str))
         finally:
             EVENTS.append("clean-up " + self.call("leaf.sleeps", 4, returns=str))
+
+    @palm.function(process=True)
+    def unprotected(self, program: dict) -> None:
+        self._run("unprotected", program)
+
+    @palm.function(process=True, cancellable=False)
+    def protected(self, program: dict) -> None:
+        self._run("protected", program)
+
+    def _run(self, name: str, program: dict) -> None:
+        try:
+            for index, seconds in enumerate(program["body"]):
+                self.call("back.steps", (f"{name} body {index}", seconds))
+        finally:
+            for index, seconds in enumerate(program["finally"]):
+                self.call("back.steps", (f"{name} finally {index}", seconds))
 
     async def _note(self, call) -> None:
         try:
@@ -205,6 +229,42 @@ def test_cancelling_an_idle_generator_spares_what_it_awaits(how: str) -> None:
 @pytest.mark.parametrize(("seconds", "events"), [(4, ["whole", "clean-up whole"]), (30, ["clean-up whole"])])
 def test_child_has_five_seconds_after_the_call_that_it_was_waiting_for(seconds: float, events: list[str]) -> None:
     assert leave("child", seconds, then_s=10) == events
+
+
+def generate_programs(name: str):
+    """Yield programs that are waiting for a call when their caller leaves, and the events of a complete run."""
+    rng = random.Random(0)
+    for _ in range(100 if ALL else 6):
+        body = [rng.choice([2, 4, 8]), *rng.choices([0.3, 3, 7], k=rng.randint(0, 3))]
+        program = {"body": body, "finally": rng.choices([0.3, 3, 7], k=rng.randint(1, 2))}
+        EVENTS.clear()
+        yield program, [f"{name} {part} {index}" for part in program for index in range(len(program[part]))]
+
+
+def test_child_that_is_not_cancellable_waits_for_calls_of_any_length() -> None:
+    for program, whole in generate_programs("protected"):
+        assert leave("protected", program, then_s=sum(program["body"] + program["finally"])) == whole, program
+
+
+@pytest.mark.reaches("the first call was interrupted", "a later call was interrupted")
+def test_child_that_waits_for_calls_reaches_its_clean_up_and_no_step_is_lost_silently(caplog) -> None:
+    for program, whole in generate_programs("unprotected"):
+        caplog.clear()
+        events = leave("unprotected", program, then_s=18)
+        assert "unprotected finally 0" in events, program
+        assert sorted(events) == whole or "front.unprotected stopped waiting" in caplog.text, program
+        if "front.unprotected stopped waiting" in caplog.text:
+            reach("the first call was interrupted" if program["body"][0] > 6 else "a later call was interrupted")
+
+
+def test_child_that_keeps_making_calls_is_stopped() -> None:
+    events = leave("unprotected", {"body": [2] * 10, "finally": [2] * 10}, then_s=20)
+    assert len(events) == 7  # the first call, and three in each period of five seconds
+
+
+def test_cancelling_a_generator_between_two_calls_is_logged(caplog) -> None:
+    leave("idles_in", "queued call")
+    assert "front.idles_in stopped waiting" in caplog.text
 
 
 def test_option_must_be_a_boolean() -> None:

@@ -11,7 +11,7 @@ NOTICE_CANCELLATION_NS = 300_000_000
 class Grace:
     """Gives one call a moment to notice its cancellation, and then `CLEANUP_NS` from each sign that it is cleaning up.
 
-    Only the wait for one nested call repeats that sign, and for no longer than `CLEANUP_NS`.
+    Only waits for nested calls repeat that sign, and `palm.server.cancellation.BlockingWait` limits them.
     """
 
     def __init__(self) -> None:

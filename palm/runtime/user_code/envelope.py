@@ -85,6 +85,10 @@ class Work(Struct):
     idle_timer: Any = None
     """The asyncio timer that cancels such a generator."""
     is_idle_cancelled: bool = False
+    later_calls_end_at: int | None = None
+    """In a child process, the time (ns) at which the function stops waiting for calls made after its cancellation."""
+    is_in_final_grace: bool = False
+    """Whether it has been made to stop waiting for a call, after which no new call postpones the kill."""
     nested_calls: dict[int, NestedCalls] | None = None
     """The calls that the function has made, by the index of their message."""
     progress: dict[int, bytes] | None = None
