@@ -107,9 +107,9 @@ class Task(_Handle):
     def cancel(self) -> bool:
         """Cancel the task. A waiting task will not run.
 
-        No later stage starts. The nested calls that a running function is waiting for are cancelled, a generator is
-        closed at its next `yield`, and a function with `process=True` is killed. Any other function continues, but can
-        poll `self.message.cancelled`, and its result is discarded.
+        No later stage starts. A generator is closed at its next `yield`, and a function with `process=True` is killed.
+        Any other function continues, and its result is discarded. It can poll `self.message.cancelled`, and so can the
+        nested functions that it is waiting for.
 
         Returns:
             False if the task had already finished.
