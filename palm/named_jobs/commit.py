@@ -1,5 +1,32 @@
 """`Commit` writes one transaction of a running named job: new inputs, outcomes, stream state and results for the
 sinks.
+
+After a crash, a job continues from its journal. So an input must be stored together with the source's position, and an
+outcome together with its writes to the sinks. A commit does both for everything that is pending, in three steps:
+
+1. The constructor takes the pending work from `SharedState`. The other threads go on to collect the next commit's.
+2. `write` runs in the transaction. It begins with `_fence`, and writes the sinks before the outcomes, because a result
+   that a sink rejects turns its message into a failure.
+3. `publish` updates `SharedState`. Only now can the sender send the new inputs, and the reader acknowledge finished
+   ones to the source.
+
+Invariants:
+
+- `write` may run any number of times: after an outage, after a sink has rolled the transaction back, or after a commit
+  that succeeded but got no reply. It must therefore not consume or change the pending work, `SharedState` or `Claim`.
+  Whatever it finds out for `publish` is kept on the `Commit`.
+- A commit is applied at most once, and only by the job's latest owner (`_fence`).
+- One commit exists at a time, on the committer's thread.
+
+An *ending* is a message's results or its error. A commit holds three kinds of them:
+
+    kind       kept in                    belongs to
+    first      `_sequences`, `_endings`   a message of an open chunk of inputs, which it brings closer to closing
+    retried    `_retried`                 a message that had failed, and is no longer counted in its chunk
+    emitted    `_emitted`                 no message, but a window or a reduction
+
+A commit can have tens of thousands of endings, so they are kept in parallel lists, and handled by slices and `map`.
+See docs/internals/journal.md.
 """
 
 from __future__ import annotations
@@ -7,12 +34,11 @@ from __future__ import annotations
 import json
 import time
 from bisect import bisect_left, bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, chain, compress, repeat
-from operator import itemgetter
-from typing import Any, Sequence
+from typing import Any, NamedTuple, Sequence
 
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.named_jobs.connector import Connector, Output
@@ -58,8 +84,10 @@ class Claim:
     write to the journal.
     """
     sent: int
+    """The number of committed inputs, which is also the sequence number of the next one."""
     position: Any
     is_read: bool
+    """Whether the source has been read to its end."""
     form: StringForm
     journal_sinks: Sequence[Connector] = ()
     """The sinks that are in the same database as the journal, and are written in the same transaction."""
@@ -71,17 +99,20 @@ class Claim:
     """The job's count of retries when this run last looked for rejected results to write again."""
 
 
+class _Replay(NamedTuple):
+    """A rejected result of a window or reduction, which a user has asked to write again."""
+
+    sink: int | None
+    """The external sink that rejected it. None means a sink in the journal's database, so that no sink has it yet."""
+    message: MessageResults
+
+
 class TransactionLost(Exception):
     """A sink has rejected an output by rolling back the whole transaction, as SQLite's `RAISE(ROLLBACK)` does."""
 
 
 class Commit:
-    """One database transaction that saves a named job's pending inputs and outcomes.
-
-    The constructor takes the pending work from the `SharedState`, the state that the job's threads share. `write`
-    changes only the database, so it can be repeated if the journal was unavailable. Once the transaction has committed,
-    `publish` makes its effects visible to the other threads.
-    """
+    """One database transaction that saves a named job's pending inputs and outcomes."""
 
     def __init__(self, shared: SharedState, claim: Claim) -> None:
         self._shared = shared
@@ -98,27 +129,34 @@ class Commit:
         self._emitted = [pair for progress in self._progress for pair in progress.emitted]
         self._has_single_results = set(map(type, self._endings)) <= {bytes} and not self._emitted
         """Whether every finished message has exactly one result, and there are no other results."""
-        self._form = next((progress.form for progress in self._progress if _has_results(progress)), claim.form)
+        self._form = _form_of(self._progress, claim.form)
         self._retried = self._take_retried()
         """The endings of retried messages by sequence number, in ascending order. They are not in `_endings`."""
         self._by_chunk = self._group_by_chunk()
+        self._has_sinks = bool(claim.journal_sinks or claim.external_sinks)
+        self._can_replay = not (shared.pending_opens or shared.is_draining)
+        """Whether the sinks are open, and their writers are not about to finish."""
+        if self._has_sinks and shared.types.has_untyped_results():
+            results = self._all_endings()
+            if not self._has_single_results:
+                results = list(chain.from_iterable(map(results_of, results)))
+            shared.types.add_results(results)
+        self._types = shared.types.dump()
+
+        # `write` sets these for `publish`.
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
         self._retries = 0
         self._replayed_at = claim.replayed_at
-        self._can_replay = not (shared.pending_opens or shared.is_draining)
-        if (claim.journal_sinks or claim.external_sinks) and shared.types.has_untyped_results():
-            endings: list[Any] = self._all_endings()
-            shared.types.add_results(
-                endings if self._has_single_results else [one for ending in endings for one in results_of(ending)]
-            )
-        self._types = shared.types.dump()
+
+        # These carry what one attempt at the transaction has learned to the next.
         self._fatal_outputs: dict[str, ResultRejected] = {}
         """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
         self.checks_foreign_keys = False
         """Whether to scan a SQLite database for violations of deferred foreign keys after each output. It is slow."""
 
     def write(self, tx: Transaction) -> None:
+        """Write everything in the transaction `tx`. Raises JobTakenOver if another process owns the job."""
         if not self._fence(tx):
             return
         for progress in self._progress:
@@ -127,16 +165,20 @@ class Commit:
         self._shared.types.save(tx, self._id, self._types)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
-        self._write_outcomes(tx, self._write_sinks(tx), counts)
-        claim, unsaved = self._claim, self._unsaved
+        rejected = self._write_sinks(tx)
+        self._write_outcomes(tx, rejected, counts)
+        position, is_read = self._claim.position, self._claim.is_read
+        if self._unsaved is not None:
+            position = self._unsaved.position
+            is_read = is_read or self._unsaved.is_last
         tx.execute(
             "UPDATE palm_jobs SET sent = sent + ?, delivered = delivered + ?, failed = failed + ?, "
             "expired = expired + ?, dead_lettered = dead_lettered + ?, position = ?, is_read = ?, acked = ?, form = ? "
             "WHERE id = ?",
             [
                 *(counts[column] for column in ("sent", "delivered", "failed", "expired", "dead_lettered")),
-                json.dumps(claim.position if unsaved is None else unsaved.position),
-                int(claim.is_read or (unsaved is not None and unsaved.is_last)),
+                json.dumps(position),
+                int(is_read),
                 self._shared.acked,
                 self._form.value,
                 self._id,
@@ -144,7 +186,8 @@ class Commit:
         )
 
     def publish(self) -> None:
-        shared, claim, unsaved = self._shared, self._claim, self._unsaved
+        """Make the effects visible to the other threads. Call this once, after the transaction has committed."""
+        shared, claim = self._shared, self._claim
         with shared.changed:
             for start, part in self._by_chunk.items():
                 chunk = shared.open_chunks[start]
@@ -153,15 +196,8 @@ class Commit:
                     del shared.open_chunks[start]
             for sequence in self._retried:
                 del shared.retrying[sequence]
-            if unsaved is not None:
-                shared.add_backlog([unsaved.payloads[sequence - claim.sent] for sequence in unsaved.unreadable], -1)
-                for new_chunk in self._chunks:
-                    if readable := self._readable(new_chunk):
-                        shared.open_chunks[new_chunk.start] = OpenChunk(claim.position, new_chunk.ids, len(readable))
-                        shared.ready.append(new_chunk.inputs(readable))
-                claim.sent += len(unsaved.payloads)
-                claim.position = unsaved.position
-                claim.is_read = shared.has_all_inputs = unsaved.is_last
+            if self._unsaved is not None:
+                self._publish_inputs(self._unsaved)
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
             claim.form, shared.types.saved = self._form, self._types
@@ -171,6 +207,20 @@ class Commit:
             shared.commits, shared.retries = self._number, self._retries
             shared.committed += len(self._progress)
             shared.changed.notify_all()
+
+    def _publish_inputs(self, unsaved: UnsavedInputs) -> None:
+        shared, claim = self._shared, self._claim
+        # Unreadable records have already failed, so the sender will never take them out of the backlog.
+        shared.add_backlog([unsaved.payloads[sequence - claim.sent] for sequence in unsaved.unreadable], -1)
+        for chunk in self._chunks:
+            readable = self._readable(chunk)
+            if readable:
+                # Only the position before all the new inputs is known, so every chunk gets that one.
+                shared.open_chunks[chunk.start] = OpenChunk(claim.position, chunk.ids, len(readable))
+                shared.ready.append(chunk.inputs(readable))
+        claim.sent += len(unsaved.payloads)
+        claim.position = unsaved.position
+        claim.is_read = shared.has_all_inputs = unsaved.is_last
 
     def _fence(self, tx: Transaction) -> bool:
         """Lock the job's row, and check that this process still owns the job.
@@ -185,7 +235,8 @@ class Commit:
             [time.time(), *ownership, self._number - 1],
         )
         is_new = bool(rows)
-        rows = rows or tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", ownership)
+        if not is_new:  # either the number or the owner has changed
+            rows = tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", ownership)
         if not rows:
             raise takeover_error(tx, self._claim.job)
         [(self._retries,)] = rows
@@ -198,29 +249,31 @@ class Commit:
             return
         now, previous = time.time(), json.dumps(self._claim.position)
         for chunk in self._chunks:
-            ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)
+            ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)  # numbered ids can be computed again
             row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.type_codes, chunk.payloads))]
             tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
             if chunk.records:
-                tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*row[:2], pack(chunk.records)])
-            if self._readable(chunk):
+                records = pack(chunk.records)
+                tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [self._id, chunk.start, records])
+            if self._readable(chunk):  # otherwise no outcome would ever close the chunk
                 tx.execute("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
         counts["sent"] = len(self._unsaved.payloads)
         errors: dict[int, PalmError] = {}
         for sequence, reason in self._unsaved.unreadable.items():
             errors[sequence] = error = UnreadableRecord(reason)
             error.sequence = sequence
-        self._write_failures(tx, errors, "final", counts)
+        self._write_failures(tx, errors, "final", counts)  # "final", because there is no payload to retry
 
     def _readable(self, chunk: Chunk) -> Sequence[int]:
-        unreadable = {} if self._unsaved is None else self._unsaved.unreadable
-        return (
-            [sequence for sequence in chunk.sequences if sequence not in unreadable] if unreadable else chunk.sequences
-        )
+        """Return the sequence numbers of the chunk's messages that can be sent."""
+        if self._unsaved is None or not self._unsaved.unreadable:
+            return chunk.sequences
+        return [sequence for sequence in chunk.sequences if sequence not in self._unsaved.unreadable]
 
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
     def _take_retried(self) -> dict[int, Ending]:
+        """Remove the endings of retried messages from `_sequences` and `_endings`, and return them."""
         retrying = self._shared.retrying
         if not retrying:
             return {}
@@ -230,7 +283,8 @@ class Commit:
         return retried
 
     def _all_endings(self) -> list[Any]:
-        return [*self._retried.values(), *self._endings, *map(itemgetter(1), self._emitted)]
+        """Return the retried, the first and the emitted endings. `_results` relies on this order."""
+        return [*self._retried.values(), *self._endings, *[result for _, result in self._emitted]]
 
     def _group_by_chunk(self) -> dict[int, slice]:
         """Return the part of `_sequences` that belongs to each stored chunk of inputs, by the chunk's first sequence
@@ -238,9 +292,11 @@ class Commit:
         """
         sequences = self._sequences
         chunks = self._shared.open_chunks
-        starts = list(chunks) if sequences else []
+        if not sequences:
+            return {}
+        starts = list(chunks)
         groups, index = {}, 0
-        while index < len(sequences):
+        while index < len(sequences):  # both lists are sorted
             start = starts[bisect_right(starts, sequences[index]) - 1]
             stop = bisect_left(sequences, start + len(chunks[start].ids), index)
             assert 0 < stop - index <= chunks[start].remaining, f"message {sequences[index]} has ended twice"
@@ -248,12 +304,18 @@ class Commit:
         return groups
 
     def _write_outcomes(self, tx: Transaction, rejected: dict[int, PalmError], counts: Counter[str]) -> None:
+        """Store the endings. The messages in `rejected` count as failed, although they have results."""
         shared, retried = self._shared, self._retried
-        failed = (
-            () if self._has_single_results else [*zip(self._sequences, self._endings, strict=True), *retried.items()]
-        )
-        errors = {sequence: ending for sequence, ending in failed if isinstance(ending, PalmError)} | rejected
+        errors: dict[int, PalmError] = {}
+        if not self._has_single_results:
+            for sequence, ending in chain(zip(self._sequences, self._endings, strict=True), retried.items()):
+                if isinstance(ending, PalmError):
+                    errors[sequence] = ending
+        errors |= rejected
+
+        # The slices are copies, so appending to them leaves the pending work unchanged.
         groups = {start: (self._sequences[part], self._endings[part]) for start, part in self._by_chunk.items()}
+        # Close chunks before the retried messages are added, because `remaining` does not count those.
         for start, (sequences, _) in groups.items():
             if len(sequences) == shared.open_chunks[start].remaining:
                 tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
@@ -261,9 +323,10 @@ class Commit:
             sequences, endings = groups.setdefault(shared.retrying[sequence].start, ([], []))
             sequences.append(sequence)
             endings.append(ending)
-        if retried:
+        if retried:  # those that have failed again get a new row below
             rows = [(self._id, sequence) for sequence in retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
+
         for start, (sequences, endings) in groups.items():
             if errors:
                 has_succeeded = [sequence not in errors for sequence in sequences]
@@ -274,13 +337,18 @@ class Commit:
         counts["delivered"] = len(self._endings) + len(retried) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
         if self._emitted:
-            emitted = [
-                (id, pack_error(result), True) if isinstance(result, PalmError) else (id, result, False)
-                for id, result in self._emitted
-            ]
-            failures = sum(is_error for _, _, is_error in emitted)
-            row = [self._id, self._number, time.time(), failures, pack(emitted)]
-            tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
+            self._write_emitted(tx)
+
+    def _write_emitted(self, tx: Transaction) -> None:
+        entries, failures = [], 0
+        for id, result in self._emitted:
+            if isinstance(result, PalmError):
+                entries.append((id, pack_error(result), True))
+                failures += 1
+            else:
+                entries.append((id, result, False))
+        row = [self._id, self._number, time.time(), failures, pack(entries)]
+        tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
 
     def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], state: str, counts: Counter[str]) -> None:
         if errors:
@@ -300,21 +368,29 @@ class Commit:
         Returns the error for each message whose results were rejected, by sequence number.
         """
         claim, retrying = self._claim, self._shared.retrying
-        messages = self._results() if claim.journal_sinks or claim.external_sinks else []
-        replays: list[tuple[int | None, MessageResults]] = []
-        if self._can_replay and claim.replayed_at != self._retries:
-            replays, self._replayed_at = take_queued_results(tx, self._id), self._retries
-        messages = [message for sink, message in replays if sink is None] + messages
+        messages = self._results() if self._has_sinks else []
+        replays: list[_Replay] = []
+        has_new_retry_request = claim.replayed_at != self._retries
+        if self._can_replay and has_new_retry_request:
+            replays = list(map(_Replay._make, take_queued_results(tx, self._id)))
+            self._replayed_at = self._retries
+        messages = [replay.message for replay in replays if replay.sink is None] + messages
         self._has_output = bool(messages or replays)
-        rejected: dict[int, PalmError] = {}
+        # Only an external sink has rejected these messages, so the sinks in the journal's database already have them.
         already_queued = {sequence for sequence in self._retried if retrying[sequence].had_results}
-        if claim.journal_sinks and (
-            new_messages := [message for message in messages if message.sequence not in already_queued]
-        ):
+
+        # The journal's sinks come first, so that a result that they reject reaches no sink at all.
+        rejected: dict[int, PalmError] = {}
+        new_messages = []
+        if claim.journal_sinks:
+            new_messages = [message for message in messages if message.sequence not in already_queued]
+        if new_messages:
             write = partial(self._write_journal_sinks, tx)
             id = output_id(self._number)
-            if rejections := write_isolating_rejections(write, id, new_messages, self._form, self._shared):
+            rejections = write_isolating_rejections(write, id, new_messages, self._form, self._shared)
+            if rejections:
                 rejected.update(save_rejections(tx, self._id, None, rejections, self._shared.is_stateful))
+                # An emitted result has no sequence number, so the key includes the id.
                 rejected_keys = {(message.sequence, message.id) for message, _ in rejections}
                 messages = [message for message in messages if (message.sequence, message.id) not in rejected_keys]
         if claim.external_sinks and (messages or replays):
@@ -323,7 +399,7 @@ class Commit:
 
     def _write_journal_sinks(self, tx: Transaction, output: Output) -> None:
         """Write the output to the sinks in the journal's database. If one of them rejects it, undo all the writes."""
-        if output.id in self._fatal_outputs:
+        if output.id in self._fatal_outputs:  # writing it would roll the transaction back again
             raise self._fatal_outputs[output.id]
         violations = tx.execute(_COUNT_VIOLATIONS) if self.checks_foreign_keys else None
         tx.execute("SAVEPOINT palm_output")
@@ -335,7 +411,7 @@ class Commit:
             elif violations is not None and tx.execute(_COUNT_VIOLATIONS) > violations:
                 raise ResultRejected("FOREIGN KEY constraint failed")
         except (ResultRejected, JournalError) as error:
-            if isinstance(error, JournalError) and error.reason != "data":
+            if isinstance(error, JournalError) and error.reason != "data":  # not the fault of the results
                 raise
             rejection = ResultRejected(f"{sink.describe()} rejected a result: {error}")
             try:
@@ -343,6 +419,7 @@ class Commit:
             except JournalError as lost:
                 if lost.reason != "refused":
                     raise
+                # The savepoint is gone, and with it the transaction.
                 self._fatal_outputs[output.id] = rejection
                 raise TransactionLost from error
             tx.execute("RELEASE palm_output")
@@ -354,42 +431,53 @@ class Commit:
         tx: Transaction,
         messages: list[MessageResults],
         already_queued: set[int],
-        replays: list[tuple[int | None, MessageResults]],
+        replays: list[_Replay],
     ) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
 
         `already_queued` holds the sequence numbers of retried messages whose results from an earlier attempt were
         already queued. The new results of such a message go only to the sinks that rejected the message's earlier
-        results. `replays` are rejected results of windows and reductions, each with the sink that gets it.
+        results.
         """
         delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
-        sequences = (
-            [message.sequence for message in messages if message.sequence in already_queued] if already_queued else []
-        )
-        rejections = {
-            (sequence, sink) for sequence in sequences for (sink,) in tx.execute(delete_sql, [self._id, sequence])
-        }
-        data, lowest = b"", min([*self._retried, *self._sequences[:1]], default=None)
+        rejected_by = defaultdict[int, set[int | None]](set)
+        if already_queued:
+            for message in messages:
+                if message.sequence in already_queued:
+                    for (sink,) in tx.execute(delete_sql, [self._id, message.sequence]):
+                        rejected_by[sink].add(message.sequence)
+        # The inputs from this message on are not pruned while the row exists, because a sink may still reject them.
+        lowest = min([*self._retried, *self._sequences[:1]], default=None)
+        is_same_for_all_sinks = not (already_queued or replays)
+        data = b""
         for index in self._claim.external_sinks:
-            skipped = {sequence for sequence in already_queued if (sequence, index) not in rejections}
-            wanted = [message for message in messages if message.sequence not in skipped] if skipped else messages
-            if sink_messages := [message for sink, message in replays if sink == index] + wanted:
-                data = data if data and not (already_queued or replays) else pack(sink_messages)
-                row = [self._id, index, self._number, lowest, self._form.value, data]
-                tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
-                self._outbox_bytes[index] = len(data)
+            sink_messages = [replay.message for replay in replays if replay.sink == index]
+            already_has = already_queued - rejected_by[index]
+            if already_has:
+                sink_messages += [message for message in messages if message.sequence not in already_has]
+            else:
+                sink_messages += messages
+            if not sink_messages:
+                continue
+            if not (data and is_same_for_all_sinks):
+                data = pack(sink_messages)
+            row = [self._id, index, self._number, lowest, self._form.value, data]
+            tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
+            self._outbox_bytes[index] = len(data)
 
     def _results(self) -> list[MessageResults]:
+        """Return the endings that have results, with their sequence numbers and ids."""
         shared = self._shared
+        emitted_ids = [id for id, _ in self._emitted]
         ids = [shared.retrying[sequence].id for sequence in self._retried]
         for start, part in self._by_chunk.items():
             ids += select_ids(shared.open_chunks[start].ids, start, self._sequences[part])
-        ids += map(itemgetter(0), self._emitted)
+        ids += emitted_ids
         sequences = chain(self._retried, self._sequences, repeat(None))
         ranks = dict[int | str, Ranks]()
         for progress in self._progress:
             ranks.update(progress.ranks)
-        names = chain(self._retried, self._sequences, map(itemgetter(0), self._emitted))
+        names = chain[int | str](self._retried, self._sequences, emitted_ids)
         messages = list(map(MessageResults, sequences, ids, self._all_endings(), map(ranks.get, names)))
         if not self._has_single_results:
             messages = [one for one in messages if results_of(one.results)]
@@ -421,32 +509,40 @@ def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
         sequences += progress.sequences
         endings += progress.endings
     assert len(sequences) == len(endings), "each message has an ending"
-    if (ascending := sorted(sequences)) != sequences:
-        endings = list(map(dict(zip(sequences, endings, strict=True)).__getitem__, ascending))
+    ascending = sorted(sequences)
+    if ascending != sequences:
+        ending_of = dict(zip(sequences, endings, strict=True))
+        endings = list(map(ending_of.__getitem__, ascending))
     return ascending, endings
 
 
-def _has_results(progress: Progress) -> bool:
-    return bool(progress.endings or progress.emitted)
+def _form_of(reports: list[Progress], default: StringForm) -> StringForm:
+    """Return the encoding of string results. A report without results does not know it."""
+    for progress in reports:
+        if progress.endings or progress.emitted:
+            return progress.form
+    return default
 
 
 def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:
+    """Divide new inputs, the first of which has the sequence number `first`, into the chunks that are stored."""
     payloads, type_codes = unsaved.payloads, "".join(unsaved.type_codes)
     chunks, index = [], 0
     while index < len(payloads):
         chunk_payloads = payloads[index : index + CHUNK_MESSAGES]
         if sum(map(len, chunk_payloads)) > CHUNK_BYTES:
-            chunk_payloads = chunk_payloads[: bisect_left(list(accumulate(map(len, chunk_payloads))), CHUNK_BYTES) + 1]
-        sequences, chunk_codes = (
-            range(first + index, first + index + len(chunk_payloads)),
-            type_codes[index : index + len(chunk_payloads)],
-        )
+            # Include the payload that reaches the limit, so that a chunk is never empty.
+            total_sizes = list(accumulate(map(len, chunk_payloads)))
+            chunk_payloads = chunk_payloads[: bisect_left(total_sizes, CHUNK_BYTES) + 1]
+        stop = index + len(chunk_payloads)
+        sequences = range(first + index, first + stop)
+        chunk_codes = type_codes[index:stop]
+        if not chunk_codes.strip(BYTES):  # all payloads are bytes
+            chunk_codes = ""
         ids: Sequence[str] = NumberedIds(prefix, sequences)
         if unsaved.ids:
             ids = [unsaved.ids.get(sequence) or f"{prefix}{sequence}" for sequence in sequences]
         records = select_records(unsaved.records, sequences)
-        chunks.append(
-            Chunk(sequences.start, ids, chunk_payloads, chunk_codes if chunk_codes.strip(BYTES) else "", records)
-        )
-        index += len(chunk_payloads)
+        chunks.append(Chunk(sequences.start, ids, chunk_payloads, chunk_codes, records))
+        index = stop
     return chunks
