@@ -1,7 +1,31 @@
 """Chooses the child process for each message of a function that stands for many tasks, as a Django worker's does.
 
-Importing a task can fail, hang or crash, so only children do it, and they report the task's options. A child loads a
-task before it gets one of its messages, and the first import of a module happens in a child that runs nothing else.
+Importing a task can fail, hang or crash, and must not decide the fate of other tasks. So only children import tasks,
+and they report each task's options. A task starts only in a child that has *loaded* it.
+
+The work is divided in two. `_find` says which child could run a task now, and changes nothing. `prepare` takes one step
+towards such a child, by starting a process or having one load the task. The dispatcher claims only the tasks that
+`can_start`, and calls `prepare` for the others, again and again. `_advance` does the same for all other work.
+
+What is known about a module decides where it may be imported:
+
+    module      when                                          imported
+    new         no import has succeeded                       in one idle child at a time
+    proven      an import has succeeded                       anywhere, even next to running tasks
+    failed      an import has crashed, or has raised and      like a new one
+                no child has the module
+    exclusive   it has raised in one child, but another       only in a child that has it, if there is one
+                has it or is importing it
+    broken      `MAX_IMPORT_CRASHES` crashes in a row         nowhere for a while; its tasks are dead-lettered
+
+Invariants:
+
+- The first import of a module happens in a child that runs nothing else.
+- A child answers one question (`_ask`) at a time.
+- A claim never waits here, because its task is shown as running. If no child is ready, the claim is undone.
+
+Everything runs on the instance's event loop, except that the dispatcher's thread also calls the methods under
+"reading". They therefore copy a dict before they iterate over it, and their answers may be out of date.
 """
 
 from __future__ import annotations
@@ -59,10 +83,13 @@ class _Module:
     loading: dict[PooledChild, int] = field(default_factory=dict)
     """The children that are loading one of its tasks, and since when."""
     is_proven: bool = False
+    """Whether an import has ever succeeded."""
     has_failed: bool = False
+    """Whether the latest import has crashed, or has raised while no child had the module."""
     exclusive_until: int = 0
     """Set when it has failed in one child and works in another, as when it opens a port."""
     crashes: int = 0
+    """How many children have died while importing it, since the last success. The next two fields describe the last."""
     crashed_at: int = 0
     cause: str = ""
 
@@ -70,8 +97,8 @@ class _Module:
 class NamedChildren:
     """Implements `palm.runtime.children.queue.Children` for a function with `Options.name_of`.
 
-    Tasks without a timeout share one child, and any other has one to itself. The methods that only read are
-    thread-safe, so that a dispatcher can claim just the tasks that would start at once.
+    Tasks without a timeout share one child, and any other has one to itself. In the methods that take `taken`, that
+    collection has one entry for each earlier task of the same pass: the child that is meant for it.
     """
 
     def __init__(self, host: Host, pool: ChildPool, function: str, options: Options) -> None:
@@ -89,10 +116,12 @@ class NamedChildren:
         self._asking: dict[PooledChild, Callable[[Any], None]] = {}
         """The children that are answering a question, and the callback for each answer."""
         self._unresolved: list[tuple[list[str], Callable[[list[Options]], None]]] = []
+        """The calls of `resolve` that are waiting for options: the names, and the callback."""
         self._waiting: list[ChildBatch] = []
         """The messages that have come from a client. A claim never waits here."""
         self._preloads: dict[str, Callable[[Any], None]] = {}
         self._reports: dict[str, str] = {}
+        """The name of each task whose end has yet to be reported to a child, by the task's id."""
         self._refuses_until = 0
         self._is_polling = False
         pool.on_room, pool.on_exit = self._advance, self._on_exit
@@ -115,10 +144,12 @@ class NamedChildren:
         """Whether there is a child for each of these tasks now."""
         taken: list[PooledChild] = []
         for task in tasks:
-            if not self._is_broken(task.name):
-                if (child := self._find(task, taken)) is None:
-                    return False
-                taken.append(child)
+            if self._is_broken(task.name):  # it needs no child to be dead-lettered
+                continue
+            child = self._find(task, taken)
+            if child is None:
+                return False
+            taken.append(child)
         return True
 
     def is_awaited(self, task: Wanted) -> bool:
@@ -142,31 +173,50 @@ class NamedChildren:
         return module.crashes >= MAX_IMPORT_CRASHES and self._host.now() < module.crashed_at + CRASHES_KEPT_NS
 
     def _has_loaded(self, child: PooledChild, name: str) -> bool:
+        """Whether the child has loaded the task, or has just failed to. It then runs the task to report the error."""
         return self._loaded[name].get(child, 0) > self._host.now()
 
     def _may_share(self, task: Wanted) -> bool:
-        options = self._options.get(task.name, _UNKNOWN)
-        if self._pool.is_in_process:
+        """Whether the task belongs in the shared child."""
+        if self._pool.is_in_process:  # the stand-in is the only child
             return True
+        options = self._options.get(task.name, _UNKNOWN)
         if self._concurrency > 1 and (task.has_crashed or options.at_most_once):
             return False  # a neighbour's crash would count against it
         module = self._module(task.name)
-        return options.shares_process and not (self._is_exclusive(module) and self._shared not in module.children)
+        if self._is_exclusive(module) and self._shared not in module.children:  # it could not be imported there
+            return False
+        return options.shares_process
 
     def _find(self, task: Wanted, taken: Collection[PooledChild] = ()) -> PooledChild | None:
-        shared, may_share = self._shared, self._may_share(task)
-        if may_share and shared is not None and self._has_loaded(shared, task.name):
-            is_asked = shared in self._asking
-            busy = len(shared.calls) + sum(child is shared for child in taken) + is_asked
-            return shared if busy < self._concurrency and (shared.calls or not is_asked) else None
-        if may_share and self._options.get(task.name, _UNKNOWN).label:
-            return None
-        if task.has_crashed and self._isolated_count() + sum(one is not shared for one in taken) >= MAX_ISOLATED_CALLS:
-            return None
-        return next((one for one in self._pool.idle if one not in taken and self._has_loaded(one, task.name)), None)
+        """Return a child that could start the task now, or None."""
+        shared = self._shared  # read once, because the event loop may change it
+        if self._may_share(task):
+            if shared is not None and self._has_loaded(shared, task.name):
+                return shared if self._has_room(shared, taken) else None
+            is_importable = self._options.get(task.name, _UNKNOWN).label
+            if is_importable:  # it waits for the shared child; only one that will fail may use any child
+                return None
+        if task.has_crashed:
+            about_to_run_alone = sum(child is not shared for child in taken)
+            if self._isolated_count() + about_to_run_alone >= MAX_ISOLATED_CALLS:
+                return None
+        for child in self._pool.idle:
+            if child not in taken and self._has_loaded(child, task.name):
+                return child
+        return None
+
+    def _has_room(self, shared: PooledChild, taken: Collection[PooledChild]) -> bool:
+        is_asked = shared in self._asking
+        if is_asked and not shared.calls:  # this may be the first import of a module
+            return False
+        busy = len(shared.calls) + sum(child is shared for child in taken) + is_asked
+        return busy < self._concurrency
 
     def _isolated_count(self) -> int:
-        return sum(work is not None and work.crashes > 0 for work in [child.work for child in self._pool.members])
+        """Return how many children are running a task that has been in a crash."""
+        running = [child.work for child in self._pool.members]  # read once, because the event loop may clear it
+        return sum(work is not None and work.crashes > 0 for work in running)
 
     # -- running ------------------------------------------------------------------------------------------------------
 
@@ -178,12 +228,14 @@ class NamedChildren:
             self._advance()
 
     def _try_to_resolve(self, names: list[str], done: Callable[[list[Options]], None]) -> bool:
-        found = [options for name in names if (options := self.options_of(name)) is not None]
-        if len(found) == len(names):
-            done(found)
-        return len(found) == len(names)
+        found = [options for options in map(self.options_of, names) if options is not None]
+        if len(found) < len(names):
+            return False
+        done(found)
+        return True
 
     def run(self, work: ChildBatch) -> None:
+        """Start a message. If no child is ready for it, a client's message waits, and a claim is returned."""
         if not work.is_claim:
             self._waiting.append(work)
             self._advance()
@@ -201,9 +253,11 @@ class NamedChildren:
         if self._is_broken(task.name):
             module = self._module(task.name)
             work.end_unstarted(f"{module.crashes} processes died while importing {task.name}; the last {module.cause}")
-        elif (child := self._find(task)) is None:
+            return True
+        child = self._find(task)
+        if child is None:
             return False
-        elif child is self._shared:
+        if child is self._shared:
             child.start_call(work)
         else:
             self._pool.take(child)
@@ -232,9 +286,11 @@ class NamedChildren:
         self._advance()
 
     def _advance(self) -> None:
-        """Do the work that no dispatcher asks for again and again."""
-        if self._pool.is_closing or not (self._unresolved or self._waiting or self._reports or self._preloads):
+        """Retry everything that is waiting here, and prepare children for what remains."""
+        has_work = self._unresolved or self._waiting or self._reports or self._preloads
+        if self._pool.is_closing or not has_work:
             return
+        # Take each list before going through it, because the callbacks may call back into this class.
         unresolved, self._unresolved = self._unresolved, []
         self._unresolved += [entry for entry in unresolved if not self._try_to_resolve(*entry)]
         waiting, self._waiting = self._waiting, []
@@ -245,10 +301,13 @@ class NamedChildren:
                 self._waiting.append(work)
         for id, name in list(self._reports.items()):
             self._try_to_report(id, name)
-        names = [name for names, _ in self._unresolved for name in names if self.options_of(name) is None]
-        names += [*self._reports.values(), *self._preloads]
-        self.prepare([*map(self._wanted_by, self._waiting), *map(Wanted, dict.fromkeys(names))])
-        if not self._is_polling:
+
+        to_load = []
+        for names, _ in self._unresolved:
+            to_load += [name for name in names if self.options_of(name) is None]
+        to_load += [*self._reports.values(), *self._preloads]
+        self.prepare([*map(self._wanted_by, self._waiting), *map(Wanted, dict.fromkeys(to_load))])
+        if not self._is_polling:  # no event announces that a failure has expired, or that an import has become slow
             self._is_polling = True
             self._host.call_at(self._host.now() + POLL_INTERVAL_NS, self._poll)
 
@@ -257,9 +316,12 @@ class NamedChildren:
         self._advance()
 
     def _try_to_report(self, id: str, name: str) -> None:
-        if not (self.options_of(name) or _UNKNOWN).label or self.is_unable:
+        is_importable = (self.options_of(name) or _UNKNOWN).label
+        if not is_importable or self.is_unable:  # no child could receive the report
             del self._reports[id]
-        elif (child := self._find(Wanted(name))) is not None and child not in self._asking:
+            return
+        child = self._find(Wanted(name))
+        if child is not None and child not in self._asking:
             del self._reports[id]
             self._ask(child, name, id, _ignore)
 
@@ -273,17 +335,27 @@ class NamedChildren:
         for task in tasks:
             if self._is_broken(task.name):
                 continue
-            if (child := self._find(task, taken) or self._prepare_child(task, taken)) is not None:
-                taken.append(child)
-            else:
+            child = self._find(task, taken) or self._prepare_child(task, taken)
+            if child is None:
                 lacking.append(task)
-        own = [task for task in lacking if not self._may_share(task)]
-        crashed = sum(task.has_crashed for task in own)
-        count = len(own) - crashed + min(crashed, MAX_ISOLATED_CALLS - self._isolated_count()) + (own != lacking)
-        usable = [child for child in self._pool.members if child.was_ready and child not in self._asking]
-        self._pool.start_spares(min(count, self._concurrency + 1 - len(usable)))
+            else:
+                taken.append(child)
+        self._start_children_for(lacking)
+
+    def _start_children_for(self, tasks: Sequence[Wanted]) -> None:
+        unshared = [task for task in tasks if not self._may_share(task)]
+        crashed = sum(task.has_crashed for task in unshared)
+        needed = len(unshared) - crashed
+        needed += min(crashed, MAX_ISOLATED_CALLS - self._isolated_count())
+        if len(unshared) < len(tasks):  # one for all the others
+            needed += 1
+        # At most a child for each concurrent task, and the shared one. A child that is importing may hang, so it does
+        # not count.
+        usable = sum(child.was_ready and child not in self._asking for child in self._pool.members)
+        self._pool.start_spares(min(needed, self._concurrency + 1 - usable))
 
     def _replace_stuck_shared_child(self) -> None:
+        """Give up the shared child if a slow import is keeping all tasks out of it."""
         shared = self._shared
         if shared is None or shared.calls or self._pool.is_in_process:
             return
@@ -294,18 +366,24 @@ class NamedChildren:
         """Return the child that will be able to run the task, or None if another must be started."""
         module, may_share = self._module(task.name), self._may_share(task)
         is_safe = module.is_proven and not module.has_failed and not self._is_exclusive(module)
+        needs_shared = may_share and self._shared is not None
         for child in module.loading:
-            is_suitable = child is self._shared if may_share and self._shared else child not in taken
-            if is_suitable or not is_safe:
+            is_suitable = child is self._shared if needs_shared else child not in taken
+            if is_suitable or not is_safe:  # an import that may go wrong is tried in one child at a time
                 return child
         if self._pool.is_in_process and self._shared is None:
             self._share(self._pool.idle)
         shared = self._shared
-        if may_share and shared is not None and (is_safe or shared in module.children or self._pool.is_in_process):
+        can_import_beside_tasks = is_safe or shared in module.children or self._pool.is_in_process
+        if may_share and shared is not None and can_import_beside_tasks:
             self._load(shared, task.name)
             return shared
-        if not (idle := self._idle_for(task.name, taken)):
-            return next(iter(module.children), None) if self._is_exclusive(module) else None
+        idle = self._idle_for(task.name, taken)
+        if not idle and self._is_exclusive(module):  # a new child could not import it, so wait for one that has it
+            return next(iter(module.children), None)
+        if not idle:
+            return None
+        # Prefer the child with the least left to do.
         child = max(idle, key=lambda child: (self._has_loaded(child, task.name), child in module.children))
         if may_share and shared is None and self._has_loaded(child, task.name):
             self._share([child])
@@ -319,8 +397,10 @@ class NamedChildren:
         idle = [child for child in self._pool.idle if child not in taken]
         if is_confined:
             idle = [child for child in idle if child in module.children]
-        if idle or shared is None or shared.calls or shared in taken or shared in self._asking:
+        if idle:
             return idle
+        if shared is None or shared.calls or shared in taken or shared in self._asking:
+            return []
         if self._pool.start_error or (is_confined and shared in module.children):  # no other child can run the task
             self._shared, shared.is_reserved = None, False
             self._pool.idle.append(shared)
@@ -342,7 +422,7 @@ class NamedChildren:
     def _on_loaded(self, child: PooledChild, name: str, answer: bytes | None) -> None:
         module, now = self._module(name), self._host.now()
         del module.loading[child]
-        if answer is None:
+        if answer is None:  # the child has died
             module.crashes, module.crashed_at, module.cause = module.crashes + 1, now, child.exit_cause
             module.has_failed = True
             return
@@ -357,15 +437,16 @@ class NamedChildren:
         elif works_elsewhere and not loaded.is_missing:
             module.exclusive_until = now + EXCLUSIVE_NS
         else:
-            module.has_failed = not module.children
+            module.has_failed = not module.children  # otherwise the module works, and only this task is missing
             self._options[name], self._loaded[name] = _UNKNOWN, {child: now + FAILURE_KEPT_NS}
 
     def _add_task(self, child: PooledChild, name: str, options: Options) -> None:
-        if self._pool.is_in_process:
+        if self._pool.is_in_process:  # there is no process to kill
             options = replace(options, timeout_ns=None, shares_process=True, runs_to_completion=True)
-        if self._options.get(name) is _UNKNOWN:
+        if self._options.get(name) is _UNKNOWN:  # the child in which it has failed must load it again
             self._loaded[name] = {}
-        self._options[name], self._loaded[name][child] = options, inf
+        self._options[name] = options
+        self._loaded[name][child] = inf
 
     def _ask(self, child: PooledChild, name: str, id: str, done: Callable[[Any], None]) -> None:
         """Send a child a question. `done` gets its answer, or None if the child dies."""
