@@ -19,7 +19,7 @@ from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_m
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import POSTPONED, POSTPONED_COUNTED, Events, where
 from palm.named_jobs.streams.stages import Changes
-from palm.ports.journal import Row, Transaction
+from palm.ports.journal import Transaction
 
 IS_POSTPONED = 2
 """The value of the column `is_queued` for a postponed event. It is 1 for a late event that is to be replayed."""
@@ -38,6 +38,18 @@ class SetAside(NamedTuple):
     @property
     def is_postponed(self) -> bool:
         return self.error is POSTPONED or self.error is POSTPONED_COUNTED
+
+
+class _StoredEvent(NamedTuple):
+    """A row of `palm_stream_failures`."""
+
+    number: int
+    sequence: int
+    stage: int
+    id: str
+    payload: bytes
+    packed_error: bytes
+    is_queued: int
 
 
 def set_aside_in(events: Events, stage: int) -> list[SetAside]:
@@ -78,13 +90,13 @@ def resume(
     sequences: list[Any] = batch.sequences
     index_of = {sequence: index for index, sequence in enumerate(sequences) if sequence < first_new}
     job.shared.flush()
-    rows = [row for row in job.read(partial(_load_rows, job.id, list(index_of))) if row[1] in index_of]
+    rows = [row for row in job.read(partial(_load_rows, job.id, list(index_of))) if row.sequence in index_of]
     rejected = job.read(partial(load_rejected_messages, job.id, list(index_of)))
-    names = [(row[1], row[3]) for row in rows] + [(number, batch.id_at(index_of[number])) for number in rejected]
+    names = [(row.sequence, row.id) for row in rows] + [(number, batch.id_at(index_of[number])) for number in rejected]
     ranks = job.read(lambda tx: load_ranks(tx, job.id, names)) if is_retry else {}
 
     text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
-    without_rows = index_of.keys() - rejected.keys() - {row[1] for row in rows}
+    without_rows = index_of.keys() - rejected.keys() - {row.sequence for row in rows}
     errors: dict[int, PalmError] = {sequence: MessageFailed(text) for sequence in without_rows}
     events_by_stage, from_start, numbers = defaultdict[int, Events](Events), set(), []
     for sequence, results in rejected.items():
@@ -112,12 +124,13 @@ def resume(
     return events_by_stage, errors
 
 
-def _load_rows(job: int, sequences: Sequence[int], tx: Transaction) -> list[Row]:
-    return tx.execute(
+def _load_rows(job: int, sequences: Sequence[int], tx: Transaction) -> list[_StoredEvent]:
+    rows = tx.execute(
         "SELECT number, sequence, stage, id, payload, error, is_queued FROM palm_stream_failures "
         "WHERE job = ? AND sequence >= ? AND sequence <= ? ORDER BY sequence, number",
         [job, min(sequences), max(sequences)],
     )
+    return list(map(_StoredEvent._make, rows))
 
 
 def _windows_counted_in(error: LateEvent) -> int:

@@ -317,7 +317,7 @@ class ChildBatch:
         )
         batch = groups[0].invocation.effect.batch
         self.first_payload: Any = batch.payloads[groups[0].indices[0]]
-        self.is_claim = batch.header.start_by is not None
+        self.is_claim = batch.header.is_claimed_task
         self.crashes = len(batch.deaths if self.is_claim else groups[0].deaths)
         """How many processes have died while running the first message."""
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
