@@ -84,6 +84,8 @@ class WindowResult(Generic[Key, Value]):
 
     Use this class as the type hint of the next stage, or for `returns`, as in `WindowResult[str, Hit]`.
 
+    Bytes appear in base64. In a table or a Parquet file, the key has the type of the `key` method's return hint.
+
     Attributes:
         key: The events' key, or None if the server has no `key` method.
         start: The event time at which the window starts, in seconds.
