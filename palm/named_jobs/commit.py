@@ -159,6 +159,7 @@ class Commit:
         """Write everything in the transaction `tx`. Raises JobTakenOver if another process owns the job."""
         if not self._fence(tx):
             return
+        self._outbox_bytes = {}  # an attempt that was rolled back may have had results that this one rejects
         for progress in self._progress:
             if progress.write is not None:
                 progress.write(tx)

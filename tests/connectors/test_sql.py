@@ -252,6 +252,20 @@ def test_a_row_that_violates_a_deferred_foreign_key_fails_alone(db: Database, wr
     assert sorted(db("SELECT n FROM t")) == [(0,), (2,)]
 
 
+@pytest.mark.parametrize("parents", [[], [1], [0, 1]])
+def test_other_sinks_get_only_the_rows_that_a_deferred_key_allows(letters, tmp_path: Path, parents: list[int]) -> None:
+    db = Database(f"sqlite:///{tmp_path}/journal.db")
+    db("CREATE TABLE parents (n INTEGER PRIMARY KEY)")
+    db("CREATE TABLE t (n INTEGER REFERENCES parents DEFERRABLE INITIALLY DEFERRED)")
+    for n in parents:
+        db(f"INSERT INTO parents VALUES ({n})")
+    with Client(letters.endpoint, journal=db.url) as client:
+        sinks = [Table("t"), palm.Files(tmp_path / "out.jsonl")]
+        run = client.run("job", [{"n": 0}, {"n": 1}], "letters.echo", into=sinks)
+    assert run.ledger.failed == 2 - len(parents)
+    assert [json.loads(line)["n"] for line in (tmp_path / "out.jsonl").read_text().splitlines()] == parents
+
+
 def test_times_that_python_lacks_keep_their_type_in_a_new_table(postgres_url: str, client: Client) -> None:
     db, columns = Database(postgres_url), "SELECT id, until, day, clock, term"
     db("CREATE TABLE t (id INT, until TIMESTAMPTZ, day DATE, clock TIME, term INTERVAL)")
