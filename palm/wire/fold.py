@@ -16,6 +16,7 @@ from palm.core.reduction.keys import encoding_and_identity
 from palm.core.reduction.tables import PARTITIONS, Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
+from palm.wire.metadata import HAS_PAIRS
 from palm.wire.palm_pb2 import Fold, KeyIdentities
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
@@ -92,7 +93,9 @@ def split_partitions(raw: bytes) -> list[bytes]:
     return [raw[start:stop] for start, stop in pairwise(ends)]
 
 
-TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure, is_partitioned, split_partitions, join_partitions)
+TABLE_CODEC = TableCodec(
+    encode_table, decode_tables, encode_failure, is_partitioned, split_partitions, join_partitions, HAS_PAIRS
+)
 
 
 def check_table(raw: bytes) -> None:

@@ -37,6 +37,9 @@ MAX_METADATA_BYTES = 16 * 1024
 _TRACE_FIELD = MetadataMessage(trace=bytes(16)).SerializeToString()[:-16]
 """The protobuf tag and length that precede a trace id."""
 
+HAS_PAIRS = MetadataMessage(has_pairs=True).SerializeToString()
+"""Sets `Metadata.has_pairs` when it is appended to a job's other metadata."""
+
 TRACE_HEADERS = ("baggage", "tracestate", "traceparent")
 """The W3C tracing headers, in the order in which they are dropped if a message's headers exceed the limits."""
 
@@ -72,6 +75,8 @@ class Metadata(NamedTuple):
     progress_stage: int = 0
     deadline_lag_ns: int = 0
     """For a call whose timeout comes first, how long after the message's own deadline the user's deadline is."""
+    has_pairs: bool = False
+    """Whether the payloads for the route's first stage are the results of a `MapReduceServer`."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -210,6 +215,7 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.progress,
         message.progress_stage,
         message.deadline_lag_us * 1_000,
+        message.has_pairs,
     )
 
 

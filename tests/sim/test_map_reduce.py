@@ -242,9 +242,6 @@ class Lines(RegisteredServer):
     def split(self, text: bytes) -> Iterator[bytes]:
         yield from text.splitlines()
 
-    def raw(self, pair: tuple[bytes, int]) -> str:
-        return repr(pair)
-
 
 def test_map_reduce_runs_after_and_before_other_stages():
     with simulate(Lines, name="lines") as sim:
@@ -255,9 +252,88 @@ def test_map_reduce_runs_after_and_before_other_stages():
         assert list(results) == [(2, "a b"), (1, "c d")]
 
 
-def test_function_with_bytes_in_a_tuple_hint_still_gets_any_other_payload_raw():
-    with simulate(Lines, name="lines") as sim:
-        assert sim.client().call("lines.raw", b"[1]", returns=str) == "b'[1]'"
+Pair = tuple[bytes, int]
+
+
+class Show(RegisteredServer):
+    def plain(self, pair: Pair) -> str:
+        return type(pair).__name__
+
+    @palm.function(process=True)
+    def in_child(self, pair: Pair) -> str:
+        return type(pair).__name__
+
+    @palm.function(batch=4)
+    def batched(self, pairs: list[Pair]) -> list[str]:
+        return [type(pair).__name__ for pair in pairs]
+
+    async def awaited(self, pair: Pair) -> str:
+        return type(pair).__name__
+
+    def forward(self, payload: bytes) -> bytes:
+        return payload
+
+    def text(self, pair: tuple[bytes, str]) -> str: ...
+
+
+class Split(palm.ScatterGatherServer):
+    def scatter(self, pair: Pair) -> Iterator[bytes]:
+        yield b'["YQ==",%d]' % isinstance(pair, tuple)
+
+    def part(self, pair: Pair) -> bytes:
+        return {b'["YQ==",0]': b"bytes", b'["YQ==",1]': b"tuple"}[pair]
+
+    def gather(self, results: list[bytes]) -> bytes:
+        return results[0]
+
+
+class Top(palm.ReduceServer):
+    def key(self, pair: Pair) -> bytes:
+        return b"%d" % len(pair)
+
+    def best(self, one: Pair, other: Pair) -> Pair:
+        return max(one, other, key=lambda pair: pair[1])
+
+
+class TopInChild(Top):
+    @palm.function(process=True)
+    def best(self, one: Pair, other: Pair) -> Pair:
+        return super().best(one, other)
+
+
+@pytest.mark.parametrize("stage", ["show.plain", "show.in_child", "show.batched", "show.awaited", "split.part"])
+def test_tuple_with_bytes_is_decoded_only_right_after_a_map_reduce(stage):
+    """Any other payload stays raw, even if it has the same bytes as a pair."""
+    with simulate(Show, name="show") as sim:
+        for server in (Words, Split, Top):
+            sim.serve(server, name=server.__name__.lower())
+        client = sim.client()
+        [pair] = client.map([b"a"], "words.add")
+        jobs = [
+            client.map([b"a"], ["words.add", stage], headers={"kept": "yes"}),
+            client.map([pair], stage),
+            client.map([b"a"], ["words.add", "show.forward", stage]),
+            client.map([b"a"], ["words.add", "top.best", stage]),
+        ]
+        assert list(map(list, jobs)) == [[b"tuple"], [b"bytes"], [b"bytes"], [b"bytes"]]
+        assert client.call(stage, pair) == b"bytes"
+
+
+def test_pair_that_does_not_match_the_next_hint_fails():
+    with simulate(Show, name="show") as sim, pytest.raises(MessageFailed, match="cannot read its payload"):
+        sim.serve(Words, name="words")
+        list(sim.client().map([b"a"], ["words.add", "show.text"]))
+
+
+@pytest.mark.parametrize(("server", "best"), [(Top, (b"g", 2)), (TopInChild, (b"a", 1))])
+def test_reduction_gets_tuples_only_right_after_a_map_reduce(server, best, monkeypatch):
+    """As raw bytes, which a child process always gets, all pairs have the same second item, so the first one wins."""
+    monkeypatch.setattr(folding, "MAX_SPAN", 2)
+    with simulate(Words, name="words") as sim:
+        sim.serve(server, name="top", instances=3)
+        client, texts = sim.client(), [b"a b c d e f g g"]
+        assert list(client.map(texts, ["words.add", "top.best"], returns=Pair)) == [best]
+        assert list(client.map(list(client.map(texts, "words.add")), "top.best", returns=Pair)) == [(b"a", 1)]
 
 
 def test_typed_client_sends_what_map_takes_and_reads_pairs():

@@ -139,3 +139,5 @@ class TableCodec(NamedTuple):
     is_partitioned: Callable[[bytes], bool]
     split_partitions: Callable[[bytes], list[bytes]]
     join_partitions: Callable[[Sequence[bytes]], bytes]
+    pairs_metadata: bytes
+    """The metadata that marks a job's payloads as the results of a map-reduce."""
