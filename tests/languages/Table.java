@@ -195,8 +195,8 @@ public class Table implements Lifecycle {
             case "state" -> client.task(name).state().name().toLowerCase(Locale.ROOT);
             case "result" -> client.task(name).result(String.class, timeout);
             case "results" -> client.task(name).results(String.class, timeout);
-            case "progress" -> client.task(name).info().progress(String.class);
-            case "limit" -> client.task(name).info().limit();
+            case "progress" -> client.task(name).progress(String.class);
+            case "limit" -> client.task(name).limit();
             case "cancel" -> client.task(name).cancel();
             case "replay" -> {
                 client.task(name).replay();

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -11,13 +12,13 @@ import pytest
 from palm import Client, HandlerFailed, MessageFailed
 from palm.payloads.codecs import encode_value
 from tests.gateway.conftest import gateway
-from tests.languages.conftest import HERE, JAVA_COMMAND
+from tests.languages.conftest import HERE, JAVA, JAVA_COMMAND
 from tests.languages.generated_values import Generator, paths_in, replaced
 from tests.languages.test_typed import simulated_client
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
-RELEASES = {"0.2.0": "111f6cd", "0.4.0": "b3be1ae2"}
+RELEASES = {"0.2.0": "111f6cd", "0.4.0": "b3be1ae2", "0.5.0": "c0e285a0"}
 OLDEST = pytest.mark.parametrize("released", ["0.2.0"], indirect=True, scope="module")
 NEWEST = pytest.mark.parametrize("released", ["0.4.0"], indirect=True, scope="module")
 """The last release with its own JSON code, and without `rate`, `max_backoff` and `Retry`."""
@@ -110,6 +111,20 @@ def test_released_instance_refuses_the_options_that_it_would_ignore(
     with cluster() as deployment:
         running = deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py"))
         assert running.wait() != 0 and "newer than release 0.4.0" in running.output
+
+
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_public_records_keep_their_components(release: str) -> None:
+    """A record pattern lists all components, so it does not compile once another has been added."""
+    print_files = [require("git"), "-C", JAVA / "src/main", "grep", "-h", ""]
+    earlier = subprocess.run([*print_files, RELEASES[release]], capture_output=True, text=True)
+    if earlier.returncode:
+        pytest.skip(f"the history here does not have the release: {earlier.stderr.strip()}")
+    before, now = (
+        {" ".join(record.split()) for record in re.findall(r"public record \w+\([^)]*\)", sources)}
+        for sources in (earlier.stdout, subprocess.check_output(print_files, text=True))
+    )
+    assert before and before - now == set()
 
 
 @NEWEST

@@ -95,7 +95,7 @@ public final class Palm {
     }
 
     /**
-     * Reports a background task's progress as up to 4 KiB of JSON, which {@link TaskInfo#progress} shows within about two
+     * Reports a background task's progress as up to 4 KiB of JSON, which {@link PalmTask#progress} shows within about two
      * seconds. This is cheap enough for a tight loop, and does nothing outside a task. In a batch, it concerns {@link Message#current}.
      */
     public static void setProgress(Object value) {

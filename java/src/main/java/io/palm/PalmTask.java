@@ -64,7 +64,19 @@ public final class PalmTask {
 
     /** Reads the task's state, times and error. */
     public TaskInfo info() {
-        return TaskInfo.read(request("GET", "", true).json());
+        return TaskInfo.read(read());
+    }
+
+    /** Reads the last stored value of {@link Palm#setProgress} as a value of this type, or null if there is none. */
+    public <T> T progress(Class<T> type) {
+        JsonNode task = read();
+        return task.hasNonNull("progress") ? ProgressSender.read(task.get("progress").toString().getBytes(StandardCharsets.UTF_8), type) : null;
+    }
+
+    /** Reads the task's {@link TaskOptions#limit}, or null if it has none. */
+    public Integer limit() {
+        JsonNode task = read();
+        return task.hasNonNull("limit") ? Integer.valueOf(task.get("limit").asInt()) : null;
     }
 
     /** Waits up to a minute for the task to finish, and returns its result. */
@@ -164,6 +176,10 @@ public final class PalmTask {
             offset += size.asInt() + 1;
         }
         return results;
+    }
+
+    private JsonNode read() {
+        return request("GET", "", true).json();
     }
 
     private Response request(String method, String suffix, boolean isIdempotent) {

@@ -1,7 +1,6 @@
 package io.palm;
 
 import com.fasterxml.jackson.databind.JsonNode;
-import java.nio.charset.StandardCharsets;
 import java.time.Instant;
 import java.time.temporal.ChronoUnit;
 import java.util.Locale;
@@ -16,8 +15,6 @@ import java.util.Locale;
  * @param expiresAt when a finished task will be deleted
  * @param attempts how often a dispatcher has claimed the task, including for retries
  * @param error the exception that {@link PalmTask#result} throws for a failed task, or null
- * @param limit the task's {@link TaskOptions#limit}, or null
- * @param progress the last stored progress of the task's function as JSON, or null. See {@link #progress(Class)}
  */
 public record TaskInfo(
         String id,
@@ -31,21 +28,7 @@ public record TaskInfo(
         Instant finishedAt,
         Instant expiresAt,
         int attempts,
-        PalmException error,
-        Integer limit,
-        String progress) {
-    /** Creates the state of a task without a limit or progress. */
-    public TaskInfo(
-            String id, State state, String route, int priority, String key, Instant enqueuedAt, Instant dueAt, Instant startedAt, Instant finishedAt,
-            Instant expiresAt, int attempts, PalmException error) {
-        this(id, state, route, priority, key, enqueuedAt, dueAt, startedAt, finishedAt, expiresAt, attempts, error, null, null);
-    }
-
-    /** Returns the task's progress as a value of this type, or null if it has none. */
-    public <T> T progress(Class<T> type) {
-        return progress == null ? null : ProgressSender.read(progress.getBytes(StandardCharsets.UTF_8), type);
-    }
-
+        PalmException error) {
     /** A cancelled task has failed with {@link PalmException.JobCancelled}. */
     public enum State {
         WAITING,
@@ -67,9 +50,7 @@ public record TaskInfo(
             time(task.path("finished_at")),
             time(task.path("expires_at")),
             task.path("attempts").asInt(),
-            task.hasNonNull("error") ? GatewayHttp.errorOf(task.get("error")) : null,
-            task.hasNonNull("limit") ? Integer.valueOf(task.get("limit").asInt()) : null,
-            task.hasNonNull("progress") ? task.get("progress").toString() : null);
+            task.hasNonNull("error") ? GatewayHttp.errorOf(task.get("error")) : null);
     }
 
     private static Instant time(JsonNode seconds) {
