@@ -12,12 +12,15 @@ from itertools import islice
 from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
 from uuid import UUID
 
+import msgspec
+
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.journal.subscriptions import channel_id
 from palm.messaging.options import check_priority, check_trace
 from palm.messaging.payloads import encoded_payload
 from palm.payloads.codecs import form_of_value
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, lane_tag, work_channel
@@ -112,7 +115,9 @@ class Request(NamedTuple):
 
     def unique_key(self, task: NewTask) -> str:
         """Return a digest of the `unique` value, the route and the payload."""
-        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text]).encode())
+        # The string "7" has the same bytes as the number 7, but a function that takes both can tell them apart.
+        resembles_json = task.form == StringForm.TEXT and _may_be_json(task.payload)
+        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text, resembles_json]).encode())
         digest.update(task.payload if task.identity is None else task.identity)
         return digest.hexdigest()
 
@@ -180,6 +185,16 @@ class Request(NamedTuple):
         insert = _insert_sql(dialect, tuple(columns), own, len(tasks), len(reused) > 1), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
+
+
+def _may_be_json(payload: bytes) -> bool:
+    try:
+        msgspec.json.decode(payload, type=msgspec.Raw)
+    except msgspec.DecodeError:
+        return False
+    except RecursionError:
+        pass
+    return True
 
 
 def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statement]:

@@ -18,7 +18,7 @@ from palm.tasks import blocking
 from palm.tasks.claims import Claims
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.transaction import task_transaction
-from palm.testing import Simulation
+from palm.testing import Simulation, simulate
 from tests.tasks.steps import started
 
 
@@ -34,6 +34,21 @@ def test_waiting_task_absorbs_only_the_same_value_route_and_payload(steps_sim: S
     ]
     steps_sim.run(10)
     assert sorted(started()) == sorted({first.id, *(task.id for task in others)}) and len(started()) == 5
+
+
+def test_each_enqueue_gets_the_result_of_its_own_payload() -> None:
+    """Each of these strings has the same bytes as another value."""
+
+    class Echo(palm.RegisteredServer):
+        def show(self, value: str | int | list[int] | None) -> str:
+            return repr(value)
+
+    values = [7, "7", [1], "[1]", "seven", '"seven"', "null", "", "[" * 5000, "1" * 5000]
+    with simulate(Echo, name="echo", seed=1) as sim:
+        client = sim.client()
+        tasks = [client.enqueue("echo.show", value, unique="x", delay=5) for value in values * 2]
+        assert [task.result(returns=str) for task in tasks] == [repr(value) for value in values * 2]
+        assert len({task.id for task in tasks}) == len(values)
 
 
 def test_task_that_has_been_claimed_or_cancelled_absorbs_nothing(steps_sim: Simulation) -> None:
