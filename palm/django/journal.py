@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -24,6 +25,9 @@ VENDORS = ("postgresql", "sqlite")
 _BEGIN_READING = ("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY",)
 _BEGIN_WRITING = ("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", replication.AWAIT_STANDBYS)
 
+_UNDEFINED_SQLSTATES = ("42P01", "42703", "42883")
+_UNDEFINED_IN_SQLITE = re.compile(r"no such (table|column)|table \w+ has no column")
+
 
 def database_identity(url: str, alias: str) -> object:
     """Return a value that is equal for the settings that evidently lead to one journal: a URL, or else an alias."""
@@ -39,6 +43,13 @@ def database_identity(url: str, alias: str) -> object:
 
         found = parse_connection_string(journal.url)[0]
     return str(found.get("port") or 5432), *(found.get(key) or "" for key in ("host", "dbname", "service", "options"))
+
+
+def _needs_migration(error: Exception) -> bool:
+    """Whether an error says that a table, column or function is missing."""
+    cause = error.__cause__
+    sqlstate = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)  # psycopg and psycopg2
+    return sqlstate in _UNDEFINED_SQLSTATES or _UNDEFINED_IN_SQLITE.match(str(error)) is not None
 
 
 class DjangoJournal:
@@ -139,7 +150,13 @@ class DjangoJournal:
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         with self._connection.cursor() as cursor:
-            cursor.execute(with_percent_placeholders(sql) if parameters else sql, parameters or None)
+            try:
+                cursor.execute(with_percent_placeholders(sql) if parameters else sql, parameters or None)
+            except Error as error:
+                if _needs_migration(error):
+                    remedy = f"run `manage.py migrate --database {self._alias}` to create or upgrade PALM's tables"
+                    error.args = (f"{remedy}: {error}",)
+                raise
             rows = cursor.fetchall() if cursor.description else []
         # psycopg2 returns binary values as memory views.
         return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]

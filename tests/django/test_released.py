@@ -1,4 +1,4 @@
-"""Web processes and workers of release 0.4.0 share a project's journal with current ones, as during a deploy."""
+"""Web processes and workers of earlier releases share a project's journal with current ones, as during a deploy."""
 
 from __future__ import annotations
 
@@ -37,6 +37,26 @@ def work(context, gate=None):
         time.sleep(0.02)
     return os.environ["RELEASE"]
 """
+OPERATIONS = """
+import json
+from django.db import DatabaseError, transaction
+from jobs import work
+
+operations = {
+    "plain": work.enqueue,
+    "limit": work.using(key="k", limit=2).enqueue,
+    "unique": work.using(unique="u").enqueue,
+    "held": transaction.atomic(work.using(unique="u").enqueue),
+    "read": lambda work=work: work.enqueue().refresh(),
+}
+errors = {}
+for name, operation in operations.items():
+    try:
+        operation()
+    except DatabaseError as error:
+        errors[name] = str(error)
+print(json.dumps(errors))
+"""
 
 
 class Release:
@@ -61,11 +81,9 @@ class Release:
         return worker
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
-@pytest.mark.parametrize("release", RELEASES[3:])
-def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, released: str, tmp_path: Path, request):
-    (folder := tmp_path / "shop").mkdir()
+def create_project(folder: Path, vendor: str, request: pytest.FixtureRequest) -> str:
+    """Write a project whose database has no tables yet, and return the address of its journal."""
+    folder.mkdir()
     database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": (journal := str(folder / "shop.db"))}
     if vendor == "postgresql":
         url = urlsplit(journal := request.getfixturevalue("postgres_url"))
@@ -73,6 +91,31 @@ def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, release
     (folder / "settings.py").write_text(SETTINGS.format(database=database))
     (folder / "jobs.py").write_text(JOBS)
     (folder / "manage.py").write_text((Path(__file__).parent / "project/manage.py").read_text())
+    return journal
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_operation_before_the_migration_works_or_names_it(vendor: str, released: str, tmp_path: Path, request):
+    create_project(folder := tmp_path / "shop", vendor, request)
+    old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)
+    without_tables = json.loads(new.run("shell", "--verbosity=0", "--command", OPERATIONS))
+    assert len(without_tables) == 5
+    old.run("migrate")
+    with_old_tables = json.loads(new.run("shell", "--verbosity=0", "--command", OPERATIONS))
+    assert "read" in with_old_tables
+    for error in *without_tables.values(), *with_old_tables.values():
+        assert "manage.py migrate" in error
+    new.run("migrate")
+    assert json.loads(new.run("shell", "--verbosity=0", "--command", OPERATIONS)) == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_each_release_runs_and_reads_the_tasks_of_the_other(vendor: str, released: str, tmp_path: Path, request):
+    journal = create_project(folder := tmp_path / "shop", vendor, request)
     old, new = Release("old", Path(released).parent, folder), Release("new", Path(palm.__file__).parents[1], folder)
 
     def runs() -> list[str]:
