@@ -1,7 +1,7 @@
 /** The last argument of a server's function: its message's metadata, and access to the cluster. See server.d.ts. */
 
 import { PalmError } from "./error.js";
-import { encode, encodeHeaders, encodeJson, resultDecoderFor } from "./payloads.js";
+import { checkAffinity, encode, encodeHeaders, encodeJson, resultDecoderFor } from "./payloads.js";
 import { CALL } from "./requests.js";
 import { Store } from "./store.js";
 import { Writer } from "./wire.js";
@@ -49,9 +49,10 @@ export class Message {
   }
 
   get call() {
-    return async (route, payload, { returns, timeoutMs, headers } = {}) => {
+    return async (route, payload, { returns, timeoutMs, headers, affinity } = {}) => {
       const decode = resultDecoderFor(returns);
       const request = new Writer().number(2, CALL).text(3, route).bytes(4, encode(payload)).microseconds(6, timeoutMs);
+      request.text(15, checkAffinity(affinity));
       const answer = await this.#request(request.texts(14, encodeHeaders(headers)), headers !== undefined);
       const isNone = answer.count > 0 && (returns ?? "bytes") !== "bytes";
       return isNone ? undefined : decode(answer.values[0]);

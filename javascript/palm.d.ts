@@ -24,6 +24,8 @@ export interface JobOptions extends Options {
 }
 
 export interface CallOptions extends Options {
+  /** Calls with the same key prefer the same instance. This gives neither order nor exclusion. */
+  affinity?: string;
   /** Cancels the call when aborted. */
   signal?: AbortSignal;
 }

@@ -5,7 +5,7 @@ import { PalmError } from "./error.js";
 import { Gateways } from "./gateways.js";
 import { GatewayHttp } from "./http.js";
 import { PalmJob } from "./job.js";
-import { encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
+import { checkAffinity, encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
 import { enqueue, PalmTask } from "./task.js";
 import { Writer } from "./wire.js";
 
@@ -36,6 +36,9 @@ export class PalmClient {
   }
 
   job(route, payloads, options = {}) {
+    if (options.affinity != null) {
+      throw new PalmError("BadRequest", "a job cannot have affinity, because it is spread over all instances: use call or stream", true);
+    }
     return new PalmJob(this.#gateways, encodeBegin(route, options), payloads, encodePayload, options.timeoutMs);
   }
 
@@ -61,7 +64,7 @@ function encodeBegin(route, options) {
   }
   begin.texts(11, encodeHeaders(options.headers));
   begin.flag(3, options.ordered).flag(4, options.atMostOnce).microseconds(5, options.timeoutMs).microseconds(6, options.deadlineMs);
-  return begin.bytes(7, options.trace ?? new Uint8Array()).text(8, options.session);
+  return begin.bytes(7, options.trace ?? new Uint8Array()).text(8, options.session).text(13, checkAffinity(options.affinity));
 }
 
 function encodePayload(payload) {

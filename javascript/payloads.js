@@ -31,6 +31,14 @@ export function encodeHeaders(headers = {}) {
   });
 }
 
+/** Returns an affinity key, or undefined if there is none. */
+export function checkAffinity(key) {
+  if (key != null && (typeof key !== "string" || key === "")) {
+    throw new TypeError(`affinity is ${JSON.stringify(key)}; it must be a string that is not empty`);
+  }
+  return key ?? undefined;
+}
+
 /** Returns the function that decodes "bytes", "text" or "json". Any other encoding throws an error that names `option`. */
 export function decoderFor(encoding = "bytes", option) {
   if (!Object.hasOwn(DECODERS, encoding)) {

@@ -53,6 +53,8 @@ export interface Message {
 
 export interface NestedCallOptions {
   timeoutMs?: number;
+  /** Calls with the same key prefer the same instance. This gives neither order nor exclusion. */
+  affinity?: string;
   /** Headers to add to those of the current message, or to replace them by name. */
   headers?: Readonly<Record<string, string>>;
 }

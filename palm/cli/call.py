@@ -26,6 +26,7 @@ def add_arguments(parser: CommandParser) -> None:
         metavar="S",
         help="seconds to wait for the result (default: %(default)g)",
     )
+    parser.add_argument("--affinity", metavar="KEY", help="prefer the instance that other calls with this key use")
     add_header_option(parser)
     add_wait_option(parser)
     add_client_options(parser)
@@ -39,7 +40,7 @@ def run(args: argparse.Namespace) -> int:
     payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
     with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
         started_at = time.monotonic()
-        result = client.call(stages(args.route), payload, headers=dict(args.headers)) or b""
+        result = client.call(stages(args.route), payload, headers=dict(args.headers), affinity=args.affinity) or b""
         elapsed_s = time.monotonic() - started_at
     if args.json:
         print(json.dumps({"route": stages(args.route), "result": as_json(result), "seconds": round(elapsed_s, 6)}))

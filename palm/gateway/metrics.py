@@ -31,6 +31,8 @@ ROUTE_METRICS = {
     "dead_lettered": ("palm_messages_dead_lettered_total", "Messages that became dead letters"),
     "cancelled": ("palm_messages_cancelled_total", "Messages that their caller stopped waiting for"),
     "redelivered": ("palm_messages_redelivered_total", "Times that a client sent a message again"),
+    "with_affinity": ("palm_affinity_calls_total", "Calls and streams that had an affinity key"),
+    "at_first_choice": ("palm_affinity_first_choice_total", "Those that ended at the first choice of their key"),
 }
 """The metric name and help text for each field of `RouteCounts`."""
 

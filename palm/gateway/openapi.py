@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
-from palm.gateway.request_params import PRIORITY, TIMEOUT
+from palm.gateway.request_params import AFFINITY, PRIORITY, TIMEOUT
 from palm.tasks.states import PUBLIC_STATES
 
 Json = dict[str, Any]
@@ -133,6 +133,7 @@ def _call_paths(functions: list[str], signatures: Mapping[str, Json]) -> Json:
         _parameter("query", "ordered", "Return results in message order", {"type": "boolean", "default": False}),
         _parameter("query", "duplex", "Send results while the body is still being received", {"type": "boolean"}),
     ]
+    call.append(_parameter("header", AFFINITY, "Calls with the same key prefer the same instance", _STRING))
     paths: Json = {}
     for route, function in signatures.items():
         action, result = ("stream", _RESULTS) if function["streams"] else ("call", function["result"])

@@ -19,6 +19,7 @@ from palm.wire.metadata import trace_in
 
 TIMEOUT = "Palm-Timeout"
 PRIORITY = "Palm-Priority"
+AFFINITY = "Palm-Affinity"
 
 _TRACEPARENT = istr("traceparent")
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)

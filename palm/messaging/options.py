@@ -15,6 +15,9 @@ from palm.messaging.origin import Origin
 MAX_LISTED = 1_000_000
 """The largest `limit` that `tasks` accepts."""
 
+MAX_AFFINITY_LENGTH = 1_024
+"""The most characters in an affinity key, which must also fit into an HTTP header."""
+
 Errors = Literal["raise", "yield", "skip"]
 """How a job reports failed messages: see `Client.job`."""
 
@@ -50,6 +53,7 @@ class CallOptions(TypedDict, total=False):
     trace: bytes
     priority: int
     headers: Mapping[str, str] | None
+    affinity: str | None
 
 
 class CallSpec(Struct, frozen=True):
@@ -62,6 +66,7 @@ class CallSpec(Struct, frozen=True):
     headers: Mapping[str, str] | None = None
     returns: Any = None
     origin: Origin | None = None
+    affinity: str | None = None
 
     def __post_init__(self) -> None:
         # This code delays every call, so it skips the options that have their default values.
@@ -114,6 +119,21 @@ def check_trace(trace: bytes) -> bytes:
     if not isinstance(trace, bytes) or len(trace) not in (0, 16):
         raise BadRequest(f"trace is {trace!r:.80}; it must be 16 bytes long, or empty")
     return trace
+
+
+def encode_affinity(affinity: str) -> bytes:
+    """Return an affinity key as bytes. Raises `BadRequest` if it is invalid."""
+    if not isinstance(affinity, str) or not 1 <= len(affinity) <= MAX_AFFINITY_LENGTH:
+        raise BadRequest(
+            f"affinity is {affinity!r:.80}; it must be a string of 1 to {MAX_AFFINITY_LENGTH} characters, or None"
+        )
+    return affinity.encode(errors="surrogatepass")
+
+
+def refuse_affinity(affinity: object) -> None:
+    """Raise `BadRequest` if a job was given an affinity key."""
+    if affinity is not None:
+        raise BadRequest("a job cannot have affinity, because it is spread over all instances: use call or stream")
 
 
 def check_priority(priority: int) -> int:

@@ -30,7 +30,12 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
             raise with_definite(DeadlineExpired(text), True)
         if request.op == RequestKind.CALL:
             result = await nested.acall(
-                server, request.key, request.value, timeout=request.timeout_s, headers=request.headers
+                server,
+                request.key,
+                request.value,
+                timeout=request.timeout_s,
+                headers=request.headers,
+                affinity=request.affinity,
             )
             return encode_answer(request.number, call_result(result))
         store = nested.astore(server)

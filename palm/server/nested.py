@@ -36,6 +36,7 @@ class NestedCallOptions(TypedDict, total=False):
 
     timeout: float | None
     headers: Headers
+    affinity: str | None
 
 
 class Nested:

@@ -126,6 +126,9 @@ class SimWorld:
     def can_use_engine(self) -> bool:
         return False
 
+    def ignores_affinity(self, key: bytes) -> bool:
+        return self._cluster.world.ignores_affinity(key)
+
     def has_other_callers(self) -> bool:
         return False
 

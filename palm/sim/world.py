@@ -6,6 +6,7 @@ processes run and which faults occur.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Callable
 
 from palm.errors import BadRequest
@@ -55,6 +56,17 @@ class World:
         """The most recent process started under each name."""
         self._cpus: dict[str, Cpu] = {}
         """The CPU model of each machine whose number of cores is set or whose processes have CPU costs."""
+        self.affinity_uses: Counter[bytes] | None = None
+        """While a test is explored, the number of calls with each affinity key."""
+
+    def ignores_affinity(self, key: bytes) -> bool:
+        """Count a call with this key, and return whether to send it without. In an explored test, every second call of
+        a key is, so that two calls are enough to expose code that assumes one owner.
+        """
+        if self.affinity_uses is None:
+            return False
+        self.affinity_uses[key] += 1
+        return self.affinity_uses[key] % 2 == 0
 
     def host(
         self,

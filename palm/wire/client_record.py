@@ -83,6 +83,10 @@ class RouteCounts(NamedTuple):
     """
     rejected: int = 0
     """How many of the `expired` messages were rejected because a server was overloaded."""
+    with_affinity: int = 0
+    """How many of the ended messages had an affinity key."""
+    at_first_choice: int = 0
+    """How many of those ended at the first choice of their key."""
 
     def plus(self, other: RouteCounts) -> RouteCounts:
         return RouteCounts(*(left + right for left, right in zip(self, other, strict=True)))

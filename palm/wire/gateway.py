@@ -39,6 +39,7 @@ class Begin(NamedTuple):
     next: int
     headers: dict[str, str] | None = None
     stream: bool = False
+    affinity: str | None = None
 
 
 class Up(NamedTuple):
@@ -94,6 +95,7 @@ def _decode_begin(begin: pb.Begin) -> Begin:
         begin.next,
         dict(zip(begin.header[::2], begin.header[1::2], strict=False)) or None,
         begin.stream,
+        begin.affinity if begin.HasField("affinity") else None,
     )
 
 

@@ -52,7 +52,7 @@ class Up(_message.Message):
     def __init__(self, job: _Optional[int] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., payload: _Optional[_Iterable[bytes]] = ..., end: bool = ..., taken: _Optional[int] = ..., cancel: bool = ..., withheld: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next", "header", "stream")
+    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next", "header", "stream", "affinity")
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
     ORDERED_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +65,7 @@ class Begin(_message.Message):
     NEXT_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
+    AFFINITY_FIELD_NUMBER: _ClassVar[int]
     route: _containers.RepeatedScalarFieldContainer[str]
     call: bool
     ordered: bool
@@ -77,7 +78,8 @@ class Begin(_message.Message):
     next: int
     header: _containers.RepeatedScalarFieldContainer[str]
     stream: bool
-    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., stream: bool = ...) -> None: ...
+    affinity: str
+    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., stream: bool = ..., affinity: _Optional[str] = ...) -> None: ...
 
 class Down(_message.Message):
     __slots__ = ("job", "demand", "sequence", "payload", "outcome", "over", "error", "reduces", "until_bytes", "none")

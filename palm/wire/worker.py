@@ -290,6 +290,7 @@ def _decode_request(request: pb.Ask) -> FunctionRequest:
         request.ttl_ms / 1e3 or None,
         request.session_ttl_ms / 1e3 or None,
         dict(zip(request.header[::2], request.header[1::2], strict=False)) or None,
+        request.affinity if request.HasField("affinity") else None,
     )
 
 

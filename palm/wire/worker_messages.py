@@ -119,6 +119,7 @@ class FunctionRequest(NamedTuple):
     ttl_s: float | None = None
     session_ttl_s: float | None = None
     headers: dict[str, str] | None = None
+    affinity: str | None = None
 
 
 class Yielded(NamedTuple):

@@ -399,7 +399,7 @@ class Logged(_message.Message):
     def __init__(self, level: _Optional[int] = ..., text: _Optional[str] = ..., client: _Optional[str] = ..., job: _Optional[int] = ..., sequence: _Optional[int] = ..., trace: _Optional[bytes] = ..., mark: _Optional[str] = ...) -> None: ...
 
 class Ask(_message.Message):
-    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms", "header")
+    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms", "header", "affinity")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +414,7 @@ class Ask(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SESSION_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
+    AFFINITY_FIELD_NUMBER: _ClassVar[int]
     number: int
     op: Op
     key: str
@@ -428,7 +429,8 @@ class Ask(_message.Message):
     ttl_ms: int
     session_ttl_ms: int
     header: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ...) -> None: ...
+    affinity: str
+    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., affinity: _Optional[str] = ...) -> None: ...
 
 class Version(_message.Message):
     __slots__ = ("epoch", "number")

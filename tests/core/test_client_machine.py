@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from hashlib import blake2b
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -23,9 +24,11 @@ from palm.core.event import (
     SourceEnded,
 )
 from palm.core.message import Batch, GiveBack, Header, Peer, Pong, Status, Welcome
+from palm.core.overload import encode_overloaded
 from palm.testing.harness import items
 from tests.core.nodes import Client, instance_of, latest_ping
 from tests.support.examples import ALL
+from tests.support.rare_states import reach
 
 WINDOW = 10
 WINDOW_BYTES = 100
@@ -33,6 +36,13 @@ LARGE = 60
 ROUTE = ["one.f", "two.g"]
 ANSWERS = (Status.OK, Status.OK, Status.OK, Status.FAILED, Status.EXPIRED, Status.BUSY, Status.AWAY)
 SERVERS = st.sampled_from(["one", "two"])
+CLUSTERS = [(), ("one", "two"), ("one", "one", "two"), ("one", "one", "one", "two")]
+KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
+
+
+def first_choice(key: bytes, peers: list[Peer]) -> Peer:
+    """Return the instance that clients of every release must prefer for a key."""
+    return max(peers, key=lambda peer: blake2b(peer.encode() + b"\0" + key, digest_size=8).digest())
 
 
 def payload_of(sequence: int) -> bytes:
@@ -59,6 +69,7 @@ class ClientMachine(RuleBasedStateMachine):
         self.source_ended: set[int] = set()
         self.over: set[int] = set()
         self.once: Counter[int] = Counter()  # how often each message of job 2 may be sent
+        self.keys: dict[tuple[int, int], bytes] = {}  # by job and sequence number
         for number, more in ((1, {"deadline_s": 40.0}), (2, {"at_most_once": True}), (3, {})):
             self.client.open(ROUTE, number=number, window=WINDOW, window_bytes=WINDOW_BYTES, **more)
 
@@ -109,7 +120,7 @@ class ClientMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
-    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from([(), ("one", "two"), ("one", "one", "two")]))
+    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from(CLUSTERS))
     def begin(self, uses_fast_path: bool, running: tuple[str, ...]) -> None:
         self.client.uses_fast_path = uses_fast_path
         for server in running:
@@ -151,8 +162,9 @@ class ClientMachine(RuleBasedStateMachine):
         busy_us = 2_000_000 * (in_flight == 2)
         return ControlReceived(peer, Pong(latest_ping(self.client, peer), in_flight=in_flight, busy_us=busy_us))
 
-    @rule(number=st.integers(1, 3), count=st.just(1) | st.integers(1, WINDOW))
-    def offer(self, number: int, count: int) -> None:
+    @rule(number=st.integers(1, 3), count=st.just(1) | st.integers(1, WINDOW), keys=st.lists(st.just(b"") | KEYS))
+    def offer(self, number: int, count: int, keys: list[bytes]) -> None:
+        """Offer messages, the first of which have these affinity keys."""
         count = min(count, self.allowed[number])
         if count and number not in self.source_ended:
             first = self.sent[number]
@@ -166,14 +178,56 @@ class ClientMachine(RuleBasedStateMachine):
             self.allowed[number] -= withheld
             if number == 2:
                 self.once.update(range(first, first + len(payloads)))
-            self.post(Offered(number, payloads, withheld=withheld))
+            keys = (keys + [b""] * len(payloads))[: len(payloads)]
+            self.keys |= {(number, sequence): key for sequence, key in enumerate(keys, first) if key}
+            self.post(Offered(number, payloads, withheld=withheld, affinities=keys if any(keys) else None))
+
+    def idle_instances(self, number: int) -> list[Peer]:
+        """Return the first server's usable instances if nothing is open and all are healthy, or else nothing."""
+        node = self.client.node
+        if any(job.open_messages for job in node.jobs.values()):
+            return []
+        links = [link for link in node.instances() if link.instance.server == "one" and link.usable]
+        for link in links:
+            window = link.destination.windows.get(node.jobs[number].header.flow)
+            if not link.has_responded or (window and not (window.is_steady(self.client.now) and window.limit > 2)):
+                return []
+        return [link.instance.peer for link in links]
+
+    @rule(number=st.integers(1, 3), keys=st.lists(KEYS, min_size=1, max_size=4), is_shed=st.booleans())
+    def call_with_affinity(self, number: int, keys: list[bytes], is_shed: bool) -> None:
+        """A key goes to its first choice if that has room, and to the next in its order if it is shed."""
+        for key in keys:
+            peers, sequence, before = self.idle_instances(number), self.sent[number], len(self.sends)
+            self.offer(number, 1, [key])
+            if not peers or self.sent[number] == sequence or len(payload_of(sequence)) == LARGE:
+                return
+            while peers:
+                [send], before = self.sends[before:], len(self.sends)
+                assert send.peer == first_choice(key, peers), "the call did not follow its key"
+                peers.remove(send.peer)
+                if peers:
+                    reach("a key chose among instances")
+                header = send.batch.header.at_stage(2)
+                if not is_shed:
+                    self.post(BatchReceived(send.peer, Batch(header, 0, [sequence], [b"r"])))
+                    break
+                assert sequence not in self.ends[number], "shed beside an idle instance"
+                self.once[sequence] += number == 2
+                rejection = encode_overloaded("one", 10**9, is_first_stage=True)
+                shed = BatchReceived(send.peer, Batch(header, 0, [sequence], [rejection], statuses=[Status.EXPIRED]))
+                self.post(shed, shed)
+                if peers:
+                    reach("a shed call moved on")
+            assert self.ends[number][sequence] == (Status.EXPIRED if is_shed else Status.OK)
+            self.take_outcomes(number, 1)
 
     @rule(number=st.integers(1, 3), count=st.integers(1, 4))
     def call_one_at_a_time(self, number: int, count: int) -> None:
         """Offer single messages and answer each at once, which is the work of the fast path."""
         for _ in range(count):
             before = len(self.sends)
-            self.offer(number, 1)
+            self.offer(number, 1, [])
             for send in self.sends[before:]:
                 sequences = list(send.batch.sequences)
                 answers = Batch(send.batch.header.at_stage(2), 0, sequences, [b"r"] * len(sequences))
@@ -288,6 +342,13 @@ class ClientMachine(RuleBasedStateMachine):
             assert link.outstanding == flying[link.instance.peer]
 
     @invariant()
+    def each_key_is_counted_once(self) -> None:
+        for number, job in self.client.node.jobs.items():
+            keyed = {sequence for owner, sequence in self.keys if owner == number}
+            assert job.preferences.keys() == keyed - self.ends[number].keys()
+            assert job.counts.at_first_choice <= job.counts.with_affinity == len(keyed & self.ends[number].keys())
+
+    @invariant()
     def ended_job_stays_ended(self) -> None:
         for number in (1, 2, 3):
             done = number in self.source_ended and len(self.ends[number]) == self.sent[number]
@@ -320,7 +381,10 @@ class ClientMachine(RuleBasedStateMachine):
 
 
 TestClientMachine = ClientMachine.TestCase
-TestClientMachine.pytestmark = [pytest.mark.reaches("Offered on the fast path", "BatchReceived on the fast path")]
+TestClientMachine.pytestmark = [
+    pytest.mark.reaches("Offered on the fast path", "BatchReceived on the fast path"),
+    pytest.mark.reaches("a key chose among instances", "a shed call moved on"),
+]
 TestClientMachine.settings = settings(
     max_examples=1000 if ALL else 60,
     stateful_step_count=50,

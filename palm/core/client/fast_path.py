@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
+from palm.core.client.affinity import SELF_ROUTING_KINDS, Preference, ranked
 from palm.core.client.flights import Flight
 from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
@@ -42,6 +43,7 @@ from palm.core.node import NEVER_NS
 from palm.core.peers.link import IN_TRANSIT_BYTES, Link
 from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
+from palm.core.scheduling.balancer import is_crowded
 from palm.core.scheduling.send_window import SendWindow
 
 
@@ -125,7 +127,9 @@ class ClientFastPath:
         plan = self.plans[number] = _Plan(job, links, windows, subset, is_steady)
         return plan
 
-    def start_call(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
+    def start_call(
+        self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int, key: bytes = b""
+    ) -> Send | None:
         """Start a single call directly, skipping the `Offered` event that normally submits it. Return the same `Send`
         effect that `handle` would have returned.
 
@@ -137,7 +141,30 @@ class ClientFastPath:
             return None
         if plan.job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES:  # may need a ping, which `_send` can return
             return None
+        if key:
+            return self._start_keyed(plan, payload, deadline, metadata or None, now, key)
         return self._start(plan, payload, deadline, metadata or None, now)
+
+    def _start_keyed(
+        self, plan: _Plan, payload: bytes, deadline: int | None, metadata: bytes | None, now: int, key: bytes
+    ) -> Send | None:
+        """Like `_start`, for a call with an affinity key. Declines unless the key's first choice is idle."""
+        job = plan.job
+        if job.header.target not in self._balancer.keyed_stages:  # the node must see the first call
+            return None
+        if key in self._policy.hot_keys.recent:
+            return None
+        link = ranked(key, plan.links if plan.subset is None else self._links.available_for(job.header.target))[0]
+        window = link.destination.windows.get(job.header.flow)
+        if window is None or not link.has_responded or link.instance.kind in SELF_ROUTING_KINDS:
+            return None
+        if link.destination.in_flight or is_crowded(window) or not window.is_steady(now):
+            return None
+        send = self._start(_Plan(job, [link], [window], plan.subset, True), payload, deadline, metadata, now)
+        if send is not None:
+            job.preferences[job.sent] = Preference(key, link)
+            self._policy.record_key(link.destination, key)
+        return send
 
     def _start(
         self, plan: _Plan, payload: bytes, deadline: int | None, metadata: bytes | None, now: int
@@ -177,7 +204,12 @@ class ClientFastPath:
             return None
         deadline = job.deadline if event.deadline is None else event.deadline
         metadata = None if event.metadata is None else event.metadata[0]
-        send = self._start(plan, payload, deadline, metadata, now)
+        if not (key := event.affinities[0] if event.affinities else job.spec.affinity):
+            send = self._start(plan, payload, deadline, metadata, now)
+        elif is_large:
+            return None
+        else:
+            send = self._start_keyed(plan, payload, deadline, metadata, now, key)
         if send is None or self._unrecorded is None:
             return None
         effects: list[Effect] = [send]
@@ -275,7 +307,12 @@ class ClientFastPath:
             return None
         if link is None or link.suspected or not link.has_responded:  # the node must see that it is responsive
             return None
-        freed_bytes = job.open_messages.end_one(batch.sequences[0])
+        if job.preferences and batch.sequences[0] in job.preferences:
+            holder = job.open_messages[batch.sequences[0]].link
+            if (freed_bytes := job.open_messages.end_one(batch.sequences[0])) is not None:
+                job.end_preference(batch.sequences[0], holder)
+        else:
+            freed_bytes = job.open_messages.end_one(batch.sequences[0])
         if freed_bytes is None:
             return None
         # The message has ended, so nothing below may decline.

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from typing import Callable
 
+from palm.core.client.affinity import affinity_error
 from palm.core.client.jobs import JobState
 from palm.core.client.reduction_pipeline import ReductionPipeline
 from palm.core.delivery.joins import branch_mismatch
@@ -69,6 +70,8 @@ class JobStarter:
             return []
         self.apply_at_most_once(job)
         error = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
+        if error is None and job.spec.affinity:
+            error = affinity_error(job.route[0], self._links)
         if error is not None:
             if not all(stage.server in self._listed for stage in job.route):
                 return []  # an instance that has the function may not have been listed yet

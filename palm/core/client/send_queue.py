@@ -53,6 +53,8 @@ class SendQueue:
         self.delayed: list[tuple[int, int, Waiting]] = []
         """A heap of the messages that are waiting for a backoff delay to pass."""
         self._delay_count = 0
+        self.connecting: list[Waiting] = []
+        """Messages that wait for a connection to the instance that their key prefers, without holding up others."""
         self.refusals = 0
         """The number of times that later stages of the route have rejected the job's messages. The count is reset
         whenever a message of the job ends.
@@ -61,7 +63,7 @@ class SendQueue:
 
     @property
     def is_empty(self) -> bool:
-        return not (self.waiting or self.suspects or self.delayed or self.quarantine)
+        return not (self.waiting or self.suspects or self.delayed or self.quarantine or self.connecting)
 
     def requeue(self, group: Waiting) -> None:
         """Queue messages to be sent again, ahead of newer messages that are waiting."""
@@ -74,7 +76,9 @@ class SendQueue:
         heappush(self.delayed, (until, self._delay_count, group))
 
     def release_delayed(self, now: int) -> None:
-        """Move the messages whose backoff delay has passed to the normal send queue."""
+        """Move the messages whose backoff delay has passed, or whose connection may be open, to the normal queue."""
+        while self.connecting:
+            self.requeue(self.connecting.pop())
         while self.delayed and self.delayed[0][0] <= now:
             self.requeue(heappop(self.delayed)[2])
 

@@ -237,6 +237,11 @@ class LinkPool:
             self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
         return [link for link in links if link.has_responded]
 
+    def connect_for_key(self, link: Link, now: int) -> None:
+        """Connect to an instance that may be outside the subset, and set a timer for when its answer is late."""
+        self._open(link, now + CLOSE_IDLE_AFTER_NS, now)
+        self._check_when_late(link, now)
+
     def mark_used(self, link: Link, stage: Stage, now: int) -> None:
         """Record that messages are being sent to an instance, and open the connection to it if necessary."""
         link.used_at = now

@@ -51,7 +51,7 @@ in the gateway. There, an HTTP request reaches its handler two iterations after 
 """
 
 _OTHER = StringForm.OTHER
-_EXPIRES, _METADATA, _PAYLOAD = map(attrgetter, ("expires", "metadata", "payload"))
+_AFFINITY, _EXPIRES, _METADATA, _PAYLOAD = map(attrgetter, ("affinity", "expires", "metadata", "payload"))
 
 
 class PendingCall(Protocol):
@@ -61,6 +61,8 @@ class PendingCall(Protocol):
     form: StringForm
     metadata: bytes
     """The call's encoded headers and trace id."""
+    affinity: bytes
+    """The call's affinity key, or empty."""
     expires: int
     """The call's deadline, on the client's monotonic clock."""
     sequence: int
@@ -154,7 +156,7 @@ class CallJob:
         if call.form is not _OTHER:
             self._convert(call)
         fast_path = self._engine.calls
-        send = fast_path.start(self.number, call.payload, max(1, call.expires - now), call.metadata, now)
+        send = fast_path.start(self.number, call.payload, max(1, call.expires - now), call.metadata, now, call.affinity)
         if send is None:
             return False
         call.sequence = sequence = self._sent
@@ -195,7 +197,11 @@ class CallJob:
         """Pass a batch of calls to the client's state machine for sending. All the calls get the deadline of the last
         call in the list.
         """
-        waiting = self._waiting
+        waiting, deadline, affinities = self._waiting, max(1, calls[-1].expires - now), None
+        if any(map(_AFFINITY, calls)):
+            calls = self._without_refused(calls)
+            calls.sort(key=lambda call: bool(call.affinity))  # so that calls without a key are still sent in batches
+            affinities = list(map(_AFFINITY, calls))
         for sequence, call in enumerate(calls, self._sent):
             call.sequence = sequence
             waiting[sequence] = call
@@ -206,9 +212,19 @@ class CallJob:
         self._engine.offer(
             self.number,
             list(map(_PAYLOAD, calls)),
-            max(1, calls[-1].expires - now),
+            deadline,
             metadata=metadata if any(metadata) else None,
+            affinities=affinities,
         )
+
+    def _without_refused(self, calls: list[PendingCall]) -> list[PendingCall]:
+        """Fail the calls that have an affinity key if the server allows none, and return the other calls."""
+        error = self._engine.node.affinity_error(self._route[0])
+        if error is None:
+            return calls
+        for call in filter(_AFFINITY, calls):
+            call.set_answer(copy(error))
+        return [call for call in calls if not call.affinity]
 
     def _free_capacity(self) -> int:
         """Return how many more calls the current instances can accept."""

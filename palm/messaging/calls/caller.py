@@ -22,7 +22,7 @@ from palm.errors import (
 from palm.messaging.calls.call_job import CallJob, not_one_result
 from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.missing_servers import WAIT_WARNING_S, MissingServerReporter
-from palm.messaging.options import CallSpec
+from palm.messaging.options import CallSpec, encode_affinity
 from palm.messaging.origin import CANCELLATION_POLL_S, Origin, Stop
 from palm.messaging.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
 from palm.messaging.steps import EngineHandle, Steps, Wake, client_closed_error
@@ -105,6 +105,11 @@ class Caller:
             call.cancel()
             raise
         return (yield from call.finish())
+
+    def affinity_key(self, affinity: str | None) -> bytes:
+        """Return the key by which a call or stream ranks the instances, or b"" if it has none."""
+        key = b"" if affinity is None else encode_affinity(affinity)
+        return b"" if key and self.world.ignores_affinity(key) else key
 
     def limits_for(self, timeout: float | None, deadline: float | None, patience_s: float | None = None) -> _Limits:
         """Return the limits of a call. For `patience_s`, see `Origin`."""
@@ -190,6 +195,7 @@ class Call:
         self._route_text = route
         self._trace = spec.trace
         self._priority = spec.priority
+        self.affinity = b"" if spec.affinity is None else caller.affinity_key(spec.affinity)
         self._job: CallJob | None = None
         self.answer: bytes | PalmError | None = None
         self.sequence, self.is_answered = -1, False

@@ -151,13 +151,14 @@ class JobRunner:
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
-    def stream_results(self, origin: Origin | None = None) -> None:
+    def stream_results(self, origin: Origin | None = None, affinity: bytes = b"") -> None:
         """Deliver the results of the job's only message while its function is still running.
 
         Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
         not started.
         """
         self._streamed_results, self.spec.early = StreamedResults(), True
+        self.spec.affinity = affinity
         self._consumer["is"], self.origin = CALLER, origin
         if origin is not None and origin.patience_s is not None:
             self.spec.overtime_s = STREAM_OVERTIME_S

@@ -31,18 +31,19 @@ class CallFastPath:
         self._node = node
         driver.shortcut, driver.before_step = self._try_deliver, lambda events: node.finish_bookkeeping()
 
-    def start(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
+    def start(
+        self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int, key: bytes = b""
+    ) -> Send | None:
         """Choose the instance that will receive the next message of a job.
 
         The caller must pass the return value to `send` immediately afterwards. A return value of None means that the
         message must be passed to `ClientEngine.offer` instead.
         """
         driver = self._driver
-        send = self._node.start_call(number, payload, deadline, metadata, now) if driver.is_idle else None
+        send = self._node.start_call(number, payload, deadline, metadata, now, key) if driver.is_idle else None
         if driver.instrument is not None and send is not None:
-            driver.instrument.step(
-                now, Offered(number, [payload], deadline, 0, [metadata] if metadata else None), [send]
-            )
+            event = Offered(number, [payload], deadline, 0, [metadata] if metadata else None, 0, [key] if key else None)
+            driver.instrument.step(now, event, [send])
         return send
 
     def send(self, send: Send, now: int) -> None:

@@ -94,6 +94,8 @@ class Tally:
             cancelled=ledger.cancelled,
             redelivered=job.counts.retries,
             rejected=job.counts.overloaded,
+            with_affinity=job.counts.with_affinity,
+            at_first_choice=job.counts.at_first_choice,
         )
 
     def backlog(self) -> tuple[int, dict[str, int]]:

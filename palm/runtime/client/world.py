@@ -80,6 +80,10 @@ class ClientWorld(Protocol):
         """
         ...
 
+    def ignores_affinity(self, key: bytes) -> bool:
+        """Whether the next call with this affinity key is sent without it, which only happens in a test."""
+        ...
+
     def has_other_callers(self) -> bool:
         """Whether another thread is in a `with blocking_call()` block, so that more calls will probably follow."""
         ...

@@ -13,6 +13,7 @@ public final class Options {
     Duration deadline = Duration.ZERO;
     byte[] trace = {};
     String session = "";
+    String affinity = "";
     final Map<String, String> headers = new LinkedHashMap<>();
 
     /** Delivers results in the order of their messages. */
@@ -49,6 +50,22 @@ public final class Options {
     public Options header(String name, String value) {
         headers.put(Objects.requireNonNull(name, "name"), Objects.requireNonNull(value, "value"));
         return this;
+    }
+
+    /**
+     * Makes a call or stream prefer the instance that others with this key use. This gives neither order nor exclusion.
+     * Jobs refuse it.
+     */
+    public Options affinity(String key) {
+        affinity = checkAffinity(key);
+        return this;
+    }
+
+    static String checkAffinity(String key) {
+        if (Objects.requireNonNull(key, "key").isEmpty()) {
+            throw new PalmException.BadRequest("affinity must not be empty", true);
+        }
+        return key;
     }
 
     /** Sets the session whose stored state the functions can use. Applies only to jobs. */

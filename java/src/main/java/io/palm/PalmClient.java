@@ -139,6 +139,9 @@ public final class PalmClient implements AutoCloseable {
     }
 
     public <T> PalmJob job(String route, Iterator<T> payloads, Options options) {
+        if (!options.affinity.isEmpty()) {
+            throw new PalmException.BadRequest("a job cannot have affinity, because it is spread over all instances: use call or stream", true);
+        }
         return new PalmJob(gateways, encodeBegin(route, options), options, payloads);
     }
 
@@ -186,7 +189,8 @@ public final class PalmClient implements AutoCloseable {
             .number(5, options.timeout.toNanos() / 1000)
             .number(6, options.deadline.toNanos() / 1000)
             .bytes(7, options.trace)
-            .text(8, options.session);
+            .text(8, options.session)
+            .text(13, options.affinity);
     }
 
     /** A call with one result. */

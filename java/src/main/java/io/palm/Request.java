@@ -49,6 +49,11 @@ final class Request {
         return this;
     }
 
+    Request affinity(String key) {
+        fields.text(15, key == null ? "" : Options.checkAffinity(key));
+        return this;
+    }
+
     Request after(Version version) {
         fields.message(9, version.encode());
         return this;
