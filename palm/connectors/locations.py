@@ -17,11 +17,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
-from palm.connectors.zstd_reader import ZstdReader
+from palm.connectors.member_reader import MemberReader
 from palm.errors import BadRequest
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
 _PACKAGES = {"zstd": "backports.zstd", "lz4": "lz4"}
+_ZIP_SIGNATURE = b"PK\x03\x04"
 _SECRETS = re.compile(r"(?<=://)[^/]*@|(?<=[?&])[^=&/]+=[^&]*")
 _BOOKKEEPING = re.compile(
     r"(^|/)_(SUCCESS|temporary|metadata|common_metadata|delta_log|spark_metadata|(started|committed)_\w+)(/|$)"
@@ -261,8 +262,8 @@ class Location:
             if compression == "zip":
                 archive, member = _single_file_archive(file, name)
                 file = stack.enter_context(archive.open(member))
-            elif compression == "zstd" and _codec(compression).__name__ == "zstandard_file":
-                file = stack.enter_context(io.BufferedReader(ZstdReader(file)))
+            elif compression and _overlooks_damage(compression):
+                file = stack.enter_context(io.BufferedReader(MemberReader(file, compression)))
             elif compression:
                 file = stack.enter_context(_codec(compression)(file, mode="rb"))
             yield file
@@ -377,6 +378,11 @@ def _codec(compression: str) -> Any:
     return compr[compression]
 
 
+def _overlooks_damage(compression: str) -> bool:
+    """Whether the library that fsspec has chosen for a compression may silently drop the rest of a damaged file."""
+    return compression in ("bz2", "xz") or compression == "zstd" and _codec(compression).__name__ == "zstandard_file"
+
+
 def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
     """Return a ZIP archive and the name of its only file."""
     from zipfile import ZipFile  # slow to import
@@ -390,4 +396,9 @@ def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
             f"the archive contains {len(members)} files: select them with a path such as 'zip://*.csv::{name}', "
             "or send the archive itself with format='whole'"
         )
+    # An archive is read from its end. It may follow a program that extracts it, but another archive would be lost.
+    if min(info.header_offset for info in archive.infolist()) > 0:
+        file.seek(0)
+        if file.read(len(_ZIP_SIGNATURE)) == _ZIP_SIGNATURE:
+            raise BadRequest("it is cut off, or consists of several ZIP archives: keep each archive in its own file")
     return archive, members[0]

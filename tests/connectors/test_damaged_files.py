@@ -1,4 +1,4 @@
-"""A file that is cut off never looks complete, whatever its compression and whichever library provides that."""
+"""A damaged or cut-off file never looks complete, whatever its compression and whichever library provides that."""
 
 from __future__ import annotations
 
@@ -95,6 +95,33 @@ def test_compressed_file_is_refused_unless_it_is_cut_between_members(suffix, for
     intact = read(tmp_path / path.stem, b"".join(contents))
     assert intact and read(path, b"".join(members)) == intact
     assert unnoticed_cuts(path, b"".join(members)) <= {len(members[0])}
+
+
+def test_file_with_a_damaged_later_member_is_refused_or_loses_no_record(suffix, tmp_path):
+    """Zstandard and LZ4 have no checksum by default, so only their headers are damaged."""
+    first, second = (members_of(suffix, "a.txt", [content])[0] for content in CONTENTS["txt"])
+    tails = [second, CONTENTS["txt"][1], *(bytes(size) + second for size in (1, 4, 512))]
+    for offset in range(4 if suffix in ("zst", "lz4") else len(second)):
+        tails.append(second[:offset] + bytes([second[offset] ^ 0x55]) + second[offset + 1 :])
+    if suffix == "zip":  # an archive is read from its end, so the damage is in what precedes it
+        tails = [second]
+    for tail in tails:
+        assert read(tmp_path / f"a.txt.{suffix}", first + tail) in (None, [b"ann", b"bob"]), tail
+
+
+@pytest.mark.parametrize("compression", ["gz", "bz2", "xz"])
+@pytest.mark.parametrize("size", [4, 512, 100_000])
+def test_members_may_be_padded_with_zeros(compression, size, tmp_path):
+    members = members_of(compression, "a.txt", CONTENTS["txt"])
+    assert read(tmp_path / f"a.txt.{compression}", bytes(size).join([*members, b""])) == [b"ann", b"bob"]
+
+
+@pytest.mark.parametrize("compression", ["bz2", "xz"])
+def test_compressed_parquet_file_is_read_by_seeking_in_it(compression, tmp_path):
+    rows = [{"id": str(number * 7919)} for number in range(20_000)]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), file := io.BytesIO(), row_group_size=9000)
+    members = members_of(compression, "a.parquet", [file.getvalue()[:999], file.getvalue()[999:]])
+    assert list(map(json.loads, read(tmp_path / f"a.parquet.{compression}", b"".join(members)))) == rows
 
 
 def test_intact_file_with_empty_or_skippable_members_is_read_whole(suffix, tmp_path):
