@@ -207,6 +207,7 @@ class _NewestRecords:
 
     def __init__(self, job: JobContext, sink: str) -> None:
         self._journal = job.journal
+        self._check_owner = job.check_owner
         self._states = StateTable(job.id, ROW_ORDER_STAGE)
         self._sink = zlib.crc32(ascii(("newest", sink)).encode())
         self._newest: dict[StateKey, tuple[int, OutgoingRecord]] = {}
@@ -233,4 +234,6 @@ class _NewestRecords:
     def save(self, tx: None) -> None:
         if self._newest:
             with self._journal.transaction() as open_tx:
+                if self._check_owner is not None:  # the next owner may have recorded newer records
+                    self._check_owner(open_tx)
                 self._states.save(open_tx, [(*key, pack(newest)) for key, newest in self._newest.items()])

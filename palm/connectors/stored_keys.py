@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Mapping
 
 from palm.connectors.sql import quoted
+from palm.errors import JournalError
 from palm.ports.journal import Dialect, Transaction
 
 MAX_PARAMETERS = 512
@@ -26,6 +27,7 @@ class StoredKeys:
 
     def __init__(self, tx: Transaction, dialect: Dialect, name: str, sql_name: str, key_types: Mapping[str, str]):
         self._tx = tx
+        self._sql_name = sql_name
         self._key = list(key_types)
         is_sqlite, indexes = dialect == "sqlite", dict[str, dict[str, str | None]]()
         for index, column, collation in tx.execute(_UNIQUE_INDEXES[dialect], [name if is_sqlite else sql_name]):
@@ -38,7 +40,8 @@ class StoredKeys:
             collate = f" COLLATE {collations[column]}" if collations.get(column) else ""
             matches.append(f"stored.{quoted(column)} = wanted.column{number}{collate}")
         self._marks = ", ".join("?" if is_sqlite else f"CAST(? AS {sql_type})" for sql_type in key_types.values())
-        self._select = f"SELECT wanted.column1, {', '.join(stored)}"
+        self._stored = ", ".join(stored)
+        self._select = f"SELECT wanted.column1, {self._stored}"
         self._join = f"AS wanted CROSS JOIN {sql_name} AS stored WHERE {' AND '.join(matches)}"
 
     def find(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
@@ -52,4 +55,27 @@ class StoredKeys:
             parameters = [rows[index][name] for index in group for name in self._key]
             for number, *key in self._tx.execute(f"{self._select} FROM (VALUES {values}) {self._join}", parameters):
                 found[group[number]] = key[0] if len(key) == 1 else tuple(key)
+        return found
+
+    def find_by_writing(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
+        """Like `find`, for rows whose keys a trigger changes. It upserts them, so the caller must roll back."""
+        found = {}
+        for index, row in rows.items():
+            values = [quoted(name) for name in row if name not in self._key]
+            if not values:  # such a row overwrites nothing
+                continue
+            upsert = (
+                f"INSERT INTO {self._sql_name} AS stored ({', '.join(map(quoted, row))}) "
+                f"VALUES ({', '.join('?' * len(row))}) ON CONFLICT ({', '.join(map(quoted, self._key))}) "
+                f"DO UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in values)} RETURNING {self._stored}"
+            )
+            self._tx.execute("SAVEPOINT palm_key")
+            try:
+                for key in self._tx.execute(upsert, list(row.values())):
+                    found[index] = key[0] if len(key) == 1 else tuple(key)
+            except JournalError as error:
+                if error.reason != "data":
+                    raise
+                self._tx.execute("ROLLBACK TO palm_key")  # the row may depend on another, so only its write can fail it
+            self._tx.execute("RELEASE palm_key")
         return found

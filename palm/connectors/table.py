@@ -198,8 +198,21 @@ class Table(Connector):
         key_types = {name: columns[name].type for name in key}
         stored_keys = StoredKeys(tx, self._dialect, self._name, self._sql_name, key_types)
         existing = stored_keys.find(dict(enumerate(cells)))
+        new = {index: row for index, row in enumerate(cells) if index not in existing}
+        may_change_keys = bool(new) and self._dialect == "postgresql"  # SQLite's triggers cannot change a new row
+        if may_change_keys:
+            tx.execute("SAVEPOINT palm_rows")
         self._write_updates(tx, order.arrange(journal_tx, cells, sequences, key, existing), key, columns)
-        order.add_spellings(stored_keys.find({index: row for index, row in enumerate(cells) if index not in existing}))
+        created = stored_keys.find(new)
+        if may_change_keys and len(created) < len(new):
+            # A trigger has changed keys, so those rows may have replaced newer ones. Learn the keys, and write again.
+            tx.execute("ROLLBACK TO palm_rows")
+            changed = stored_keys.find_by_writing({index: new[index] for index in new if index not in created})
+            tx.execute("ROLLBACK TO palm_rows")
+            self._write_updates(tx, order.arrange(journal_tx, cells, sequences, key, existing | changed), key, columns)
+        if may_change_keys:
+            tx.execute("RELEASE palm_rows")
+        order.add_spellings(created)
         return order
 
     def _write_updates(

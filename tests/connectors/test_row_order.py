@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from itertools import permutations
 
 import pytest
 
@@ -53,6 +54,24 @@ def test_the_database_decides_which_spellings_are_one_key(db: Database, job):  #
         assert db("SELECT v FROM t") == [(2,)], definition
 
 
+@pytest.mark.parametrize("extra_column", ["", ", w integer"])
+def test_trigger_decides_which_spellings_are_one_key(db: Database, job, extra_column):  # noqa: F811  # a fixture
+    """The trigger changes some keys and skips others. With another column, each result is a partial update."""
+    if not db.is_postgres:
+        pytest.skip("a trigger in SQLite cannot change a new row")
+    db(f"CREATE TABLE t (k text UNIQUE, v integer{extra_column})")
+    body = "BEGIN NEW.k = lower(NEW.k); RETURN CASE WHEN NEW.k <> 'skip' THEN NEW END; END"
+    db(f"CREATE FUNCTION tidy() RETURNS trigger AS $${body}$$ LANGUAGE plpgsql")
+    db("CREATE TRIGGER tidy BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION tidy()")
+    with closing(Table("t", url=db.url, key="k")) as table:
+        table.open(job)
+        for number, sequences in enumerate(permutations(range(3))):
+            for spelling, sequence in zip(["Ann", "ann", "ANN"], sequences, strict=True):
+                rows = [json.dumps({"k": key, "v": sequence}).encode() for key in (f"{spelling}{number}", "skip")]
+                table.write(Output("1", ["a", "b"], rows, sequences=[sequence, sequence]))
+    assert db("SELECT k, v FROM t ORDER BY k") == [(f"ann{number}", 2) for number in range(6)]
+
+
 def test_process_that_has_lost_its_job_writes_no_row(db: Database, job):  # noqa: F811  # a fixture
     def check_owner(tx):
         raise JobTakenOver("taken over")
@@ -71,3 +90,15 @@ def test_keyed_topic_ends_on_the_newest_result_of_a_stream(job):
         for rank in (2, 1, 3):
             sink.write(output_of({"k": "tea", "v": rank}, ranks=[rank]))
     assert [json.loads(value)["v"] for value in topics.read("totals")] == [2, 1, 2, 3]
+
+
+def test_process_that_has_lost_its_stream_does_not_record_a_newest_result(job):
+    """It could replace the next owner's newer result, and a retry would then write the older one again."""
+
+    def check_owner(tx):
+        raise JobTakenOver("taken over")
+
+    topics = Topics()
+    with closing(topics.sink("totals", key="k")) as sink, pytest.raises(JobTakenOver):
+        sink.open(job._replace(check_owner=check_owner))
+        sink.write(output_of({"k": "tea", "v": 1}, ranks=[1]))
