@@ -92,10 +92,12 @@ def _showing_merges() -> Iterator[None]:
     handler.setFormatter(logging.Formatter("palm job: %(message)s"))
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)
+    logger.propagate = False  # the root logger's handler would print each line again
     try:
         yield
     finally:
         logger.removeHandler(handler)
+        logger.propagate = True
 
 
 def _options_that_are_set(args: argparse.Namespace, options: tuple[str, ...]) -> dict[str, Any]:

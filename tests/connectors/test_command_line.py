@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ import pytest
 
 from palm import RegisteredServer
 from palm.cli.main import main
+from palm.connectors import merge_progress
 from tests.support.cluster import Cluster
 from tests.support.etcd import free_ports
 
@@ -73,6 +75,18 @@ def test_a_job_is_run_listed_shown_retried_and_deleted(shell: Shell, tmp_path: P
     assert code == 1 and "its route was" in text and "palm jobs delete" in text
     assert "did you mean 'night ly'" in shell.jobs("delete", "nightly")[2]
     assert shell.jobs("delete", "night ly")[0] == 0 and "no named jobs" in shell.jobs("ls")[2]
+
+
+def test_each_step_of_a_merge_is_printed_once(shell: Shell, letters: Cluster, tmp_path: Path, monkeypatch, capsys):
+    monkeypatch.setattr(merge_progress, "REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr(logging.root, "handlers", [logging.StreamHandler()])  # as in a process of its own
+    (tmp_path / "in").write_text("2\n")
+    files = ["--in", str(tmp_path / "in"), "--out", str(tmp_path / "out")]
+    assert (
+        main(["job", "letters.odd", "--name", "a", *files, "--journal", shell.journal, "--etcd", letters.endpoint]) == 0
+    )
+    printed = [line for line in capsys.readouterr().err.splitlines() if "merging" in line]
+    assert printed == [f"palm job: merging {tmp_path / 'out'}: {step}" for step in ("0%", "done")]
 
 
 def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp_path: Path) -> None:
