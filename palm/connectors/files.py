@@ -42,9 +42,46 @@ class Files(FileConnector):
     value becomes `None` in an optional field, and otherwise the field's default; an empty cell in a `str` field is
     `""`. A pydantic field with a `before` validator gets the cell's text.
 
-    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For a cell
-    with two readings, such as `1,250` or `01/02/2024`, PALM reads the file once more to see whether other cells settle
-    the meaning. If they do not, the row fails and names the option that decides.
+    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For input
+    with two readings, PALM reads the file once more to see whether the rest decides. If it does not, an ambiguous cell
+    fails its row, and an ambiguous delimiter or quoting stops the job.
+
+    | Input | What decides | Option |
+    | --- | --- | --- |
+    | `1,250` or `1.250` | the other numbers of the file, which must agree | `decimal=","` |
+    | `01/02/2024` | a day above 12 in the column | `date_format="%d/%m/%Y"` |
+    | `2024010215`, a date and hour or a Unix time | the rest of the column | `date_format="%Y%m%d%H"` or `"%s"` |
+    | rows that two delimiters split evenly | the names of the function's fields; then the comma wins | `delimiter` |
+    | `,,`, a spreadsheet's empty row or a row of NULLs | nothing: it is skipped, with a warning | `nulls=[""]` |
+    | `"Heroes"` in a tab-separated file | whether the file is valid with and without quoting | `quoting=False` |
+
+    If nothing in the file suggests decimal commas, `1.250` has a decimal point, except in an `int` column, where it
+    fails. A tab-separated file that is valid both ways counts as quoted if it has a doubled quote mark or a fully
+    quoted row, or if it quotes only the cells that Excel would. CSV chunks are comma-separated UTF-8 and repeat the
+    header.
+
+    **Cut-off files.** A cut goes unnoticed between the members of a compressed file. In uncompressed text, it goes
+    unnoticed if the rest is a valid line, as in an unquoted last cell of CSV. An empty `.gz` file has no records.
+
+    **Globs.** As in the shell, `*` follows a symbolic link to a directory. `**` and a path without wildcards skip such
+    links below them, with a warning, so that a link such as `latest` does not repeat files. A broken link that matches
+    the glob stops the job. The key `in//a.csv` is in a folder with an empty name, which `**` matches and `*` does not.
+
+    **Output files.** A single `.json` file gets JSON Lines, and one with an unknown suffix gets a line for each result.
+    In a CSV row that has nothing but `None`, the first cell is written as `""`, so that the row is not blank. PALM
+    refuses a binary suffix such as `.xlsx`, an output that is also an input, and a bucket that does not exist. It warns
+    if a job has produced no result. `palm job`, `palm jobs` and the logger `palm.client.merge` show the progress of a
+    long final merge.
+
+    **Parquet.** A field with the hint `dict` keeps each object's own keys. Nested objects without a hint are records
+    like the rows themselves, so a key that only other objects have is NULL. A source file is refused if its INT96
+    timestamps have both nanoseconds and years outside 1677 to 2262.
+
+    **A folder of Parquet files.** A `Decimal` gets 38 digits, 18 of them after the point unless the source's column or
+    the first results need another split. A field with the hint `dict` is JSON text. A column without a known type is
+    text if its first values differ in type. If a new column appears, or an empty one gets its first value, PALM warns
+    that the reader must merge the schemas. The first value of a `datetime` field decides whether its column has a time
+    zone, and PALM may then rewrite the earlier files.
 
     Args:
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a

@@ -49,6 +49,10 @@ class Kafka(Connector):
     As a sink, it writes each result at least once, with a stable id in the header `palm-id`. The last record of a
     key is its last result in source order: if an earlier result arrives later, the newest is written again after it.
 
+    A source stops its job with an error if retention deletes records before it has read them, or if the topic is
+    deleted and created again. In a sink, a result above the topic's `max.message.bytes` fails alone. A retried result
+    is skipped, with a warning, if its key has a newer result that the journal no longer keeps.
+
     Args:
         servers: The bootstrap servers, such as `"kafka-1:9092,kafka-2:9092"`.
         topic: The topic, which must exist.

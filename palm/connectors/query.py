@@ -40,6 +40,12 @@ class Query(Connector):
     Each row is sent as a JSON object. The rows are read in pages in the order of `key`, so a restart continues after
     the last key, and no transaction stays open. The key should have an index.
 
+    PALM refuses a key with duplicates or NULLs, a query that selects random rows, and `LIMIT` without `ORDER BY` for
+    more than 4,096 rows.
+
+    The query runs under PostgreSQL's own settings, such as `TimeZone` and `DateStyle`, but they do not affect how its
+    values arrive. Floats have all their digits, and a `timestamptz` is in UTC.
+
     Args:
         sql: The statement, with a `?` for each parameter.
         parameters: The values for the placeholders.
