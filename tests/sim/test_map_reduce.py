@@ -125,6 +125,7 @@ def test_results_are_those_of_a_plain_loop(key, value, seed, monkeypatch):
     monkeypatch.setattr(map_folding, "MAX_SPAN", random.choice([1, 3, 100]))
     monkeypatch.setattr(map_folding, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
     monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", random.choice([200, 10**6]))
+    monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", random.choice([1, 10**6]))
     choices = [random.choices(range(5), k=random.randrange(5)) for _ in range(20)]
 
     def pairs_of(number):
@@ -388,6 +389,23 @@ def test_client_merges_large_tables_early():
         reduction.absorb(folding.Span(sequence, 1), bytes(200_000))
         rounds.append(len(reduction.start_rounds()))
     assert rounds == [0, 0, 0, 0, 0, 1]
+
+
+def test_worker_never_merges_many_tables_whole(monkeypatch):
+    """Each table is too small to be partitioned, but decoding all of a round's tables would add to a worker's peak."""
+    sizes, merge = [], map_folding.MapFolding.merge
+    monkeypatch.setattr(map_folding, "MAX_SPAN", 1)
+    monkeypatch.setattr("palm.core.client.reduction.MAX_MERGE_BYTES", 10_000)
+    monkeypatch.setattr(
+        map_folding.MapFolding,
+        "merge",
+        lambda self, tables, failed: sizes.append(len(tables.keys)) or merge(self, tables, failed),
+    )
+    monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", 20_000)
+    server = server_for(int, int, lambda n: dict.fromkeys(range(200), 1), int.__add__)
+    results, _ = run(server, range(20), tuple[int, int], instances=1)
+    assert sorted(results) == [(key, 20) for key in range(200)]
+    assert max(sizes) < 200
 
 
 class Sleeper(Words):

@@ -31,6 +31,12 @@ MIN_BYTES_TO_MERGE = 1024 * 1024
 soon as they are `SIZE_FAN_IN` times as large as the largest, which bounds the client's memory and the last merge.
 """
 
+MAX_MERGE_BYTES = 256 * 1024
+MAX_LAST_MERGE_BYTES = 2 * 1024 * 1024
+"""A map-reduce's round of more bytes is split by partition, because decoding takes seven times as much memory on one
+worker. The limit is higher for the last round, which the caller waits for, because splitting takes time.
+"""
+
 MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
 """If the client holds more than this many partial results, the client merges adjacent ones without waiting for more to
@@ -66,6 +72,8 @@ class Round(NamedTuple):
 
     partial: Partial
     tables: list[bytes]
+    is_large: bool
+    """Whether these are a map-reduce's tables, and so large that a worker should not decode them all at once."""
 
 
 class Group(NamedTuple):
@@ -175,7 +183,9 @@ class Reduction:
         partial = Partial(None, max(item.level for item in merged) + 1)
         covered.partials[start:stop] = [partial]
         self.partial_count -= len(merged) - 1
-        return Round(partial, [chunk for item in merged for chunk in item.table or ()])
+        tables = [chunk for item in merged for chunk in item.table or ()]
+        max_whole_bytes = MAX_LAST_MERGE_BYTES if self._is_complete(covered) else MAX_MERGE_BYTES
+        return Round(partial, tables, is_large=self._merges_by_size and sum(map(len, tables)) > max_whole_bytes)
 
     def on_merged(self, partial: Partial, table: list[bytes]) -> None:
         partial.table = table

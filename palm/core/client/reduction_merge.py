@@ -152,8 +152,9 @@ class PartitionMerge:
 Merge = TableMerge | PartitionMerge
 
 
-def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage) -> Merge:
-    return (PartitionMerge if any(map(codec.is_partitioned, tables)) else TableMerge)(tables, codec, reducer)
+def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage, *, is_large: bool = False) -> Merge:
+    by_partition = is_large or any(map(codec.is_partitioned, tables))
+    return (PartitionMerge if by_partition else TableMerge)(tables, codec, reducer)
 
 
 def _size(entries: list[FoldEntry]) -> int:
