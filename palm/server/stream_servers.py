@@ -21,6 +21,8 @@ class KeyedServer(RegisteredServer):
     function may run more than once for an event, but only one of those runs updates the stored state. If the function
     raises, only that event fails, and the state stays as it was.
 
+    Each event has its own context variables, but consecutive events can share an asyncio task even if they wait.
+
     Example:
         class Balances(KeyedServer):
             def key(self, payment: Payment) -> str:

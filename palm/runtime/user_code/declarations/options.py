@@ -145,9 +145,12 @@ def function(
     a numpy array with one row per message.
 
     With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
-    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. The first child
-    may take any time to start. A later one is replaced after three times the slowest startup so far, but at least 30
-    seconds.
+    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. A nested call
+    in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and the child has
+    five more to clean up. With `cancellable=False`, it is never stopped while it waits for a call.
+
+    The first child may take any time to start. A later one is replaced after three times the slowest startup so far,
+    but at least 30 seconds.
 
     Args:
         given: The method, when the decorator is used without parentheses.
