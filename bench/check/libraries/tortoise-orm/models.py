@@ -1,0 +1,5 @@
+from tortoise import Model, fields
+
+
+class Tag(Model):
+    name = fields.CharField(50, unique=True)
