@@ -38,6 +38,14 @@ BUGS = (
         "a job gets no turn while a more urgent one has messages",
         {"load/priority": "custom"},
     ),
+    # -- affinity ------------------------------------------------------------------------------------------------------
+    Planted(
+        "keys-hashed-modulo",
+        "core.client.affinity:ranked",
+        replace_result("links and (2 * sorted(links, key=_PEER))[sum(key) % len(links) :][: len(links)]"),
+        "most keys move whenever an instance joins or leaves",
+        {"restart/affinity": "program"},
+    ),
     # -- subsets -------------------------------------------------------------------------------------------------------
     Planted(
         "referrals-ignored",

@@ -12,7 +12,7 @@ import pytest
 import palm
 from palm.core.client import affinity
 from palm.errors import BadRequest, DeadlineExpired, Overloaded
-from palm.testing import Simulation
+from palm.testing import Simulation, explore
 
 KEYS = [f"tenant-{number}" for number in range(60)]
 
@@ -244,3 +244,15 @@ def test_the_client_counts_the_calls_that_reach_their_first_choice(sim):
     counts = client.connect().tally.by_route()
     assert (counts["models.who"].with_affinity, counts["models.who"].at_first_choice) == (60, 60)
     assert (counts["models.only_at"].with_affinity, counts["models.only_at"].at_first_choice) == (3, 1)
+
+
+def test_explore_fails_code_that_assumes_one_owner():
+    @explore(budget_s=1)
+    def test(sim):
+        sim.serve(Models, name="models", instances=2)
+        client = sim.client()
+        assert client.call(Models.who, 0, affinity="a") == client.call(Models.who, 0, affinity="a")
+
+    with pytest.raises(AssertionError) as raised:
+        test()
+    assert "without their affinity key" in "".join(raised.value.__notes__)

@@ -72,6 +72,7 @@ public class Caller {
                 case "once" -> options.atMostOnce();
                 case "timeout" -> options.timeout(Duration.ofMillis(Long.parseLong(fields[1])));
                 case "header" -> options.header(fields[1], fields[2]);
+                case "affinity" -> options.affinity(fields[1]);
                 case "limit" -> limit = Long.parseLong(fields[1]);
                 case "trust" -> trust(Path.of(fields[1]));
                 default -> throw new IllegalArgumentException(option);

@@ -17,6 +17,7 @@ async function serve(socket) {
     else if (name === "once") options.atMostOnce = true;
     else if (name === "timeout") options.timeoutMs = Number(value);
     else if (name === "header") options.headers[value] = second;
+    else if (name === "affinity") options.affinity = value;
     else if (name === "limit") limit = Number(value);
     else if (name === "trust") globalAgent.options.ca = readFileSync(value);
   }

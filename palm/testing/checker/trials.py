@@ -188,6 +188,8 @@ class Trials:
         trial = Trial()
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
+            if script.is_serial and not plan.points:  # the reference follows every affinity key, unlike the other runs
+                sim.cluster.world.affinity_uses = None
             with self._guard.serving(sim):
                 try:
                     _Caller(self.subject, sim, trial, script).run(workload, plan.seed)

@@ -81,7 +81,14 @@ public final class Palm {
 
     /** Calls another server with headers that add to the inherited ones. A zero timeout means the default. */
     public static <T> T call(String route, Object payload, PayloadType<T> returns, Duration timeout, Map<String, String> headers) {
-        Answer answer = new Request(Request.CALL, route).value(PayloadType.encode(payload)).timeout(timeout).headers(headers).send();
+        return call(route, payload, returns, timeout, headers, null);
+    }
+
+    /** Calls another server with a key, as in {@link Options#affinity}, or null. A call never inherits a key. */
+    public static <T> T call(
+            String route, Object payload, PayloadType<T> returns, Duration timeout, Map<String, String> headers, String affinity) {
+        Request request = new Request(Request.CALL, route).value(PayloadType.encode(payload));
+        Answer answer = request.timeout(timeout).headers(headers).affinity(affinity).send();
         return returns.decodeResult(answer.count() == 0 ? answer.values().get(0) : null);
     }
 
