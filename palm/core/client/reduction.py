@@ -52,12 +52,14 @@ class Partial:
     If that merge failed, `failure` holds the failure's payload and status.
     """
 
-    __slots__ = ("table", "level", "failure")
+    __slots__ = ("table", "level", "failure", "is_large")
 
     def __init__(self, table: list[bytes] | None, level: int = 0) -> None:
         self.table = table
         self.level = level
         self.failure: MergeFailure | None = None
+        self.is_large = False
+        """Whether it is merged from a map-reduce's tables that are too large for one worker to decode at once."""
 
     @property
     def is_busy(self) -> bool:
@@ -72,8 +74,6 @@ class Round(NamedTuple):
 
     partial: Partial
     tables: list[bytes]
-    is_large: bool
-    """Whether these are a map-reduce's tables, and so large that a worker should not decode them all at once."""
 
 
 class Group(NamedTuple):
@@ -185,7 +185,8 @@ class Reduction:
         self.partial_count -= len(merged) - 1
         tables = [chunk for item in merged for chunk in item.table or ()]
         max_whole_bytes = MAX_LAST_MERGE_BYTES if self._is_complete(covered) else MAX_MERGE_BYTES
-        return Round(partial, tables, is_large=self._merges_by_size and sum(map(len, tables)) > max_whole_bytes)
+        partial.is_large = self._merges_by_size and sum(map(len, tables)) > max_whole_bytes
+        return Round(partial, tables)
 
     def on_merged(self, partial: Partial, table: list[bytes]) -> None:
         partial.table = table
