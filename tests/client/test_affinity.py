@@ -256,3 +256,24 @@ def test_explore_fails_code_that_assumes_one_owner():
     with pytest.raises(AssertionError) as raised:
         test()
     assert "without their affinity key" in "".join(raised.value.__notes__)
+
+
+def test_overrides_with_the_released_signatures_still_work(sim):
+    class Logged(palm.Client):
+        def call(self, route, payload, *, returns=None, timeout=None, deadline=None, trace=b""):
+            return super().call(route, payload, returns=returns)
+
+        def stream(self, route, payload, *, returns=None, timeout=None, deadline=None, trace=b""):
+            return super().stream(route, payload, returns=returns)
+
+    class OldFront(Front):
+        async def acall(self, route, payload, *, returns=None, timeout=None):
+            return await super().acall(route, payload, returns=returns)
+
+        async def both(self, _: bytes) -> list[str]:
+            return [await self.acall("models.who", 0, returns=str), await self.aremote(Models.who)(0)]
+
+    sim.serve(OldFront, name="front")
+    with Logged(world=sim.client()._palm_core.world) as client:
+        found = {client.remote(Models.who)(0), *client.remote(Models.whos)(0)}
+        assert len(found | set(client.call("front.both", b"", returns=list[str]))) > 1
