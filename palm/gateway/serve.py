@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from aiohttp import web
 
@@ -14,6 +16,7 @@ from palm.errors import BadRequest
 from palm.gateway.app import Gateway
 from palm.gateway.body import CHUNK_BYTES
 from palm.gateway.certificate import Certificate
+from palm.gateway.http_connection import HttpConnection
 from palm.gateway.http_log import hide_request_text
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import log
@@ -95,29 +98,34 @@ async def serve(
     runner = web.AppRunner(
         gateway.app,
         handler_cancellation=True,  # a client that disconnects cancels its call or job
-        auto_decompress=False,
-        read_bufsize=CHUNK_BYTES,
-        max_field_size=MAX_FIELD_BYTES,
-        access_log=None,
         shutdown_timeout=CLOSE_S,
     )
     await runner.setup()
     assert runner.server is not None, "the runner is set up"
     gateway.bypass_router(runner.server)
+    loop = asyncio.get_running_loop()
+    connect = partial(
+        HttpConnection,
+        runner.server,
+        loop=loop,
+        auto_decompress=False,
+        read_bufsize=CHUNK_BYTES,
+        max_field_size=MAX_FIELD_BYTES,
+        access_log=None,  # type: ignore[arg-type]  # None disables the log, although the annotation omits it
+    )
     rpc = None if settings.grpc_port is None else RpcServer(client, tokens, memory)
     followers = [asyncio.create_task(_follow(files.reload)) for files in (tokens, tls) if files is not None]
     try:
-        site = web.TCPSite(runner, settings.host, settings.port, ssl_context=None if tls is None else tls.context)
-        await site.start()
-        host, port = runner.addresses[0][:2]
-        name = f"[{host}]" if ":" in host else host
-        url = f"{'https' if tls else 'http'}://{name}:{port}/"
-        if rpc is not None:
-            bound = await rpc.start(host, settings.grpc_port or 0, tls)
-            url += f" and by gRPC at {name}:{bound}"
-        on_ready(url)
-        await stop.wait()
-        await site.stop()
+        context = None if tls is None else tls.context
+        with closing(await loop.create_server(connect, settings.host, settings.port, ssl=context, backlog=128)) as site:
+            host, port = site.sockets[0].getsockname()[:2]
+            name = f"[{host}]" if ":" in host else host
+            url = f"{'https' if tls else 'http'}://{name}:{port}/"
+            if rpc is not None:
+                bound = await rpc.start(host, settings.grpc_port or 0, tls)
+                url += f" and by gRPC at {name}:{bound}"
+            on_ready(url)
+            await stop.wait()
         grace_s = max(drain_s - EXIT_S, drain_s / 2)
         await asyncio.gather(gateway.drain(runner.server, grace_s), *([] if rpc is None else [rpc.stop(grace_s)]))
     finally:

@@ -13,6 +13,14 @@ from tests.gateway.conftest import gateway
 from tests.support.cluster import cluster
 
 HANDSHAKE = f"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n"
+MALFORMED = {
+    "Content-Length: s3cret": "Content-Length",
+    "Content-Length: 1\r\nContent-Length: 2": "Content-Length",
+    "Transfer-Encoding: s3cret": "Transfer-Encoding",
+    "s3cret \xe9": "header",
+    "Cookie: " + "s3cret" * 6000: "more than",
+}
+"""Header lines that the HTTP parser rejects, and a part of the cause that the status line gives for each."""
 
 
 def head(url: str, path: str, headers: str = "Connection: close\r\n") -> tuple[str, bytes]:
@@ -40,3 +48,8 @@ def test_no_route_sends_a_body(tmp_path: Path) -> None:
             assert header.startswith("HTTP/1.1 ") and not body, route
         header, body = head(url, "/stream", f"Connection: close, Upgrade\r\n{HANDSHAKE}")
         assert " 400 " in header and not body
+        for line, cause in MALFORMED.items():
+            header, body = head(url, "/tasks", f"{line}\r\n")
+            status = header.partition("\r")[0]
+            assert " 400 " in status and cause in status and not body, line[:40]
+            assert "Content-Length: 0\r" in header and "s3cret" not in header
