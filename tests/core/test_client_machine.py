@@ -120,11 +120,12 @@ class ClientMachine(RuleBasedStateMachine):
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
-    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from(CLUSTERS))
-    def begin(self, uses_fast_path: bool, running: tuple[str, ...]) -> None:
+    @initialize(uses_fast_path=st.booleans(), running=st.sampled_from(CLUSTERS), key=KEYS, is_shed=st.booleans())
+    def begin(self, uses_fast_path: bool, running: tuple[str, ...], key: bytes, is_shed: bool) -> None:
         self.client.uses_fast_path = uses_fast_path
         for server in running:
             self.start(server)
+        self.call_with_affinity(3, [key], is_shed)  # later, the client is rarely idle with several healthy instances
 
     @rule(server=SERVERS)
     def instance_up(self, server: str) -> None:
