@@ -104,3 +104,35 @@ def test_race_that_no_call_reaches_passes_at_no_budget(sweep, tmp_path, name, pl
     reports = sweep(30)
     assert not any(report["checked"] for report in reports)
     assert reports[-1]["not_checked"]["redeem"].startswith("no call reached")
+
+
+OLD_FINDER = """
+import sys
+from contextlib import suppress
+
+
+class OldFinder:
+    def find_module(self, name, path=None):
+        return None
+
+
+sys.meta_path.append(OldFinder())
+with suppress(ImportError):
+    import a_missing_module
+"""
+DJANGO_WITHOUT_POOLS = """
+from django.conf import settings
+
+settings.configure()
+from django.db.backends.postgresql.base import DatabaseWrapper
+
+del DatabaseWrapper.pool
+"""
+
+
+@pytest.mark.parametrize("imports", [OLD_FINDER, DJANGO_WITHOUT_POOLS], ids=["old finder", "Django before 5.1"])
+def test_importing_an_old_library_does_not_change_the_verdict(sweep, tmp_path, imports):
+    _, arguments = rewrites.copy_measured("rotation-issues-two-tokens", tmp_path)
+    server = tmp_path / "server.py"
+    server.write_text(server.read_text() + imports)
+    assert_verdicts(sweep(40, *arguments), is_buggy=True)

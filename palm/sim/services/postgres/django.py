@@ -23,7 +23,8 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
     with suppress(sys.modules["django.core.exceptions"].ImproperlyConfigured):  # it needs psycopg or psycopg2
         wrapper = import_module("django.db.backends.postgresql.base").DatabaseWrapper
         _bypass_blockers(wrapper, server, patches)
-        _separate_pools(wrapper, patches)
+        if hasattr(wrapper, "pool"):  # since Django 5.1
+            _separate_pools(wrapper, patches)
     original = connections["default"]
     if original.vendor == "postgresql":
         settings = connections.settings["default"]

@@ -37,7 +37,9 @@ class Imports(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        others = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        following = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        # Old copies of six add a finder that has only `find_module`. Python asks it if this method returns None.
+        others = [finder for finder in following if hasattr(finder, "find_spec")]
         spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
         if spec is not None and spec.loader is not None:
             if fullname in self._names:
