@@ -31,6 +31,10 @@ class Origin(Struct, eq=False):
     """Returns whether the call continues although its wait has been cancelled."""
     wake: Callable[[], None] | None = None
     """Wakes the code that waits for the call."""
+    on_read: Callable[[], None] | None = None
+    """For a stream, called before each attempt to read a result."""
+    on_error: Callable[[BaseException], None] | None = None
+    """For a stream, called with the exception that its iterator raises."""
     is_requested: bool = False
     repeat_at: int = 0
 

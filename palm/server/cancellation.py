@@ -73,6 +73,23 @@ class BlockingWait(Struct):
         return now >= self.ends_at
 
 
+class StreamWait:
+    """A coroutine's nested stream. The task that starts the stream can hand it to another task to read."""
+
+    def __init__(self, origin: Origin) -> None:
+        self._origin = origin
+        self._starter = self._reader = asyncio.current_task()
+        origin.on_read = self._note_reader
+
+    def _note_reader(self) -> None:
+        self._reader = asyncio.current_task()
+
+    def request_if_awaited(self, function: asyncio.Task[Any]) -> None:
+        # In Python 3.11, `wait_for` reads each result in a task that then ends.
+        is_reading = self._reader is not None and not self._reader.done()
+        request_if_awaited(self._origin, self._reader if is_reading else self._starter, function)
+
+
 def warn_of_interruption(work: Work) -> None:
     """Log that a function is stopped between two of its effects, although it has not agreed to that."""
     log.warning(

@@ -24,7 +24,14 @@ from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
-from palm.server.cancellation import ORIGIN, BlockingWait, cancellable_of, request_if_awaited, warn_of_interruption
+from palm.server.cancellation import (
+    ORIGIN,
+    BlockingWait,
+    StreamWait,
+    cancellable_of,
+    request_if_awaited,
+    warn_of_interruption,
+)
 from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
@@ -147,6 +154,8 @@ def _start_stream(server: object, client: Any, route: RouteText, payload: Any, o
     end_wait = _prepare_call(server, route, options, lambda: job.cancel())
     results = client.stream(route, payload, **options)
     job = results._reader.job
+    if (work := CURRENT.get()) is not None:
+        job.origin.on_error = partial(_note_cancellation, work, work.index)
 
     def on_change() -> None:
         if job.has_ended and end_wait is not None:
@@ -189,7 +198,9 @@ def _prepare_call(
             origin.must_finish = wait.must_finish
         return None
     if work.awaits and asyncio._get_running_loop() is not None:
-        return work.begin_wait(partial(request_if_awaited, origin, asyncio.current_task()), on_interrupt)
+        if on_interrupt is not None:
+            return work.begin_wait(StreamWait(origin).request_if_awaited, on_interrupt)
+        return work.begin_wait(partial(request_if_awaited, origin, asyncio.current_task()))
     origin.watch = BlockingWait(server, work, invocation, work.index, is_later=False)
     if work.awaits and cancellable_of(server, work) is None:
         return work.begin_wait(partial(request_if_awaited, origin, None))
@@ -209,10 +220,15 @@ def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | N
         calls.end(token, error)
         if work.is_idle_cancelled and isinstance(error, asyncio.CancelledError):
             warn_of_interruption(work)
-        if error is not None and isinstance(error, JobCancelled) and work.invocation is not None:
-            work.invocation.mark_seen(index)  # the function may catch the error, and return a partial result
+        _note_cancellation(work, index, error)
 
     return end
+
+
+def _note_cancellation(work: Work, index: int, error: BaseException | None) -> None:
+    """Treat a `JobCancelled` as a request that the function has seen: it may catch it, and return a partial result."""
+    if isinstance(error, JobCancelled) and work.invocation is not None:
+        work.invocation.mark_seen(index)
 
 
 def store(server: object) -> Store:

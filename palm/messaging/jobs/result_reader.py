@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Callable
 
 from palm.messaging.core import ClientCore
@@ -9,6 +10,7 @@ from palm.messaging.jobs.message_outcomes import Outcome, OutcomeReader
 from palm.messaging.jobs.progress import ProgressBar
 from palm.messaging.jobs.result_wait import ResultWait
 from palm.messaging.jobs.runner import JobRunner
+from palm.messaging.origin import Origin
 
 SKIPPED: Any = object()
 """Stands for a failed message of a job with `errors="skip"`."""
@@ -25,6 +27,10 @@ class ResultReader:
         self.waits = ResultWait(core, job, timeout)
         self.bar = ProgressBar(job) if progress else None
         self.pop: Callable[[], Any] = job.pop
+        if job.origin is not None:
+            self.pop = partial(_pop_nested, self.waits, job.origin)
+        self.may_prefetch = self.bar is None and job.origin is None
+        """Whether the iterator may yield results without calling `pop` and `value_of` for each."""
         self._last_undecodable: int | None = None
 
     def read_outcomes(self) -> None:
@@ -56,6 +62,8 @@ class ResultReader:
             if self.job.is_closed and not self.job.is_abandoned and error is not None:
                 self.bar.step(None)  # the last messages may have had no result
             self.bar.stop()  # free the terminal line for the traceback
+        if error is not None and self.job.origin is not None and self.job.origin.on_error is not None:
+            self.job.origin.on_error(error)
         scope = self.job.take_scope()
         return None if scope is None else await scope.leave(error)
 
@@ -64,3 +72,11 @@ class ResultReader:
         self.job.abandon_results()
         if scope := self.job.take_scope():
             scope.drop()
+
+
+def _pop_nested(waits: ResultWait, origin: Origin) -> Any:
+    """Pop an item of a nested stream. A slow reader never waits, so every read checks for a cancellation."""
+    if origin.on_read is not None:
+        origin.on_read()
+    waits.follow(origin)
+    return waits.job.pop()

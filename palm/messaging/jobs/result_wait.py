@@ -12,7 +12,7 @@ from palm.messaging.core import ClientCore
 from palm.messaging.jobs.runner import JobRunner
 from palm.messaging.missing_servers import WAIT_WARNING_S
 from palm.messaging.options import check_seconds
-from palm.messaging.origin import CANCELLATION_POLL_S, Stop
+from palm.messaging.origin import CANCELLATION_POLL_S, Origin, Stop
 from palm.messaging.steps import Steps, Value, Wake, client_closed_error
 from palm.messaging.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.runtime.client.engine import ClientEngine
@@ -83,6 +83,17 @@ class ResultWait:
         raise_if(job.take_error())
         return job.ledger
 
+    def follow(self, origin: Origin) -> None:
+        """Act on a cancellation of the message whose function has started this stream."""
+        job, engine = self.job, self.job.engine
+        if engine is None or job.has_ended:
+            return
+        stop = origin.poll(engine.host.now())
+        if stop is Stop.CANCEL:
+            job.cancel()
+        elif stop is Stop.REQUEST and job.number is not None:
+            self._core.world.submit(partial(engine.request_stop, job.number, (0,)))
+
     def _wait_for_engine(self, wake: Wake) -> Steps[ClientEngine | None]:
         """Wait for the client to connect, and return the engine, or None if connecting failed."""
         while self.job.engine is None and not self.job.has_ended:
@@ -103,11 +114,7 @@ class ResultWait:
             yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
             return
         if (origin := job.origin) is not None:
-            origin.wake, stop = wake, origin.poll(engine.host.now())
-            if stop is Stop.CANCEL:
-                job.cancel()
-            elif stop is Stop.REQUEST and job.number is not None:
-                self._core.world.submit(partial(engine.request_stop, job.number, (0,)))
+            origin.wake = wake
             if origin.needs_polling:
                 max_s = min(max_s, CANCELLATION_POLL_S)
         yield min(POLL_INTERVAL_S, remaining_s, max_s)

@@ -44,7 +44,7 @@ class Results(Iterator[Result]):
             while item := reader.pop() or run_steps(reader.waits.wait_for(signal.set, reader.pop), signal):
                 value: Result = reader.value_of(item)
                 if value is not SKIPPED:
-                    if reader.bar is None:
+                    if reader.may_prefetch:
                         job.buffer.prefetch(job.decoder)
                     return value
             raise job.take_error() or StopIteration
