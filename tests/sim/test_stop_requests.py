@@ -104,6 +104,17 @@ class Front(palm.RegisteredServer):
     async def queues(self, route: str) -> None:
         await asyncio.gather(self.calls("back.sleeps"), self.calls(route))
 
+    async def is_late(self, route: str) -> None:
+        """Make a call, but resume it only after its message has expired, as a busy event loop does."""
+        await self.acall("middle.cleans_up", 0, returns=None | str)  # connects
+        call = self.acall("middle.calls", route, timeout=1)
+        call.send(None)
+        await asyncio.sleep(1.5)
+        with pytest.raises(palm.WaitTimeout):
+            while True:
+                call.send(None)
+                await asyncio.sleep(0.1)
+
     async def cleans_up(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
         await self._note(self.acall("back.sleeps", 0, returns=str))
@@ -208,6 +219,18 @@ def test_queued_call_starts_and_sees_the_request(route: str, outcome: str) -> No
 )
 def test_only_a_deadline_forbids_clean_up(limits: dict[str, float], outcome: str) -> None:
     assert leave("cleans_up", 3, then_s=3, **limits) == [outcome]
+
+
+@pytest.mark.parametrize("route", ["back.polls", "back.agrees"])
+def test_timeout_is_passed_on_although_the_caller_notices_it_late(route: str) -> None:
+    with simulate(Front, name="front", instances=1, seed=1) as sim:
+        sim.serve(Front, name="middle")
+        sim.serve(Back, name="back")
+        sim.serve(Back, name="leaf")
+        sim.let_servers_start()
+        sim.client().call("front.is_late", route, returns=None | str)
+        sim.run(3)
+    assert EVENTS == ["whole", "JobCancelled"]
 
 
 def test_nested_function_knows_how_long_the_first_caller_waits() -> None:
