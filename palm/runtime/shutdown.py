@@ -80,7 +80,7 @@ class Shutdown:
         it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. If the leader has
         the only replica of the key-value store and another instance can copy it, the leader first waits for that copy,
         for at most `timeout_s` seconds. While messages are unfinished, the timeout restarts whenever `extend` returns
-        True.
+        True. The last instance of a server keeps the leadership until its messages have finished.
         """
         host = self._host
         self._election.retire()
@@ -89,7 +89,7 @@ class Shutdown:
             await self.run_request(record.write())
         await wait_until(host, lambda: not self._handover.is_waiting_for_successor(), POLL_INTERVAL_NS)
         started_at = host.now()
-        until = started_at + int(timeout_s * 1e9)
+        until, resign_at = started_at + int(timeout_s * 1e9), started_at + HANDOVER_TIMEOUT_NS
         while (is_extended := not self.is_drained and extend()) or host.now() < until:
             if is_extended:
                 until = host.now() + int(timeout_s * 1e9)
@@ -97,9 +97,11 @@ class Shutdown:
                 if self.is_drained:
                     break
                 must_lead = isinstance(self._node, ButterflyNode) and self._node.must_keep_leading
-                should_resign = host.now() >= started_at + HANDOVER_TIMEOUT_NS and not must_lead
-                if should_resign and self._election.is_leader:
-                    await self.run_request(self._resign())
+                if host.now() >= resign_at and not must_lead and self._election.is_leader:
+                    if await self._is_store_needed_here():
+                        resign_at = host.now() + HANDOVER_TIMEOUT_NS
+                    else:
+                        await self.run_request(self._resign())
             await host.sleep(POLL_INTERVAL_NS)
         await self.run_request(self._resign())
         if not await self._handover.wait(until):
@@ -109,6 +111,13 @@ class Shutdown:
         is_drained = self.is_drained
         await self._linger(min(until, host.now() + MAX_LINGER_NS))
         return is_drained
+
+    async def _is_store_needed_here(self) -> bool:
+        """Whether the running functions would lose the store, because no other instance can become its primary.
+
+        The leader of a parallel server never waits for that, because it returns its queued messages when it resigns.
+        """
+        return isinstance(self._node, ServerNode) and await self._handover.other_instances() == []
 
     async def _linger(self, until: int) -> None:
         """Wait until all peers have confirmed that nothing is in transit to or from this instance.
