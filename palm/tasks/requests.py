@@ -117,7 +117,9 @@ class Request(NamedTuple):
         """Return a digest of the `unique` value, the route and the payload."""
         # The string "7" has the same bytes as the number 7, but a function that takes both can tell them apart.
         resembles_json = task.form == StringForm.TEXT and _may_be_json(task.payload)
-        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text, resembles_json]).encode())
+        # A function that takes `str` gets a UUID without its quotes, but the same bytes from the gateway with them.
+        form = task.form if resembles_json or task.form == StringForm.QUOTED else StringForm.OTHER
+        digest = hashlib.sha256(json.dumps([self.unique, self.queue.text, form]).encode())
         digest.update(task.payload if task.identity is None else task.identity)
         return digest.hexdigest()
 

@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import date
+from itertools import permutations
+from uuid import UUID
 
 import psycopg
 import pytest
@@ -49,6 +52,27 @@ def test_each_enqueue_gets_the_result_of_its_own_payload() -> None:
         tasks = [client.enqueue("echo.show", value, unique="x", delay=5) for value in values * 2]
         assert [task.result(returns=str) for task in tasks] == [repr(value) for value in values * 2]
         assert len({task.id for task in tasks}) == len(values)
+
+
+def test_bytes_and_values_absorb_each_other_only_if_a_function_reads_them_alike() -> None:
+    """The gateway and the command line enqueue bytes, whose quotes are never added or removed."""
+
+    class Echo(palm.RegisteredServer):
+        def text(self, value: str) -> str:
+            return value
+
+    day, id = date(2030, 1, 31), UUID(int=5)
+    values = [day, b'"2030-01-31"', '"2030-01-31"', id, f'"{id}"'.encode(), "7", b"7", "seven", b"seven"]
+    with simulate(Echo, name="echo", seed=1) as sim:
+        client = sim.client()
+        alone = {value: client.enqueue("echo.text", value).result() for value in values}
+        pairs = {
+            pair: client.enqueue_many("echo.text", pair, unique=number, delay=5)
+            for number, pair in enumerate(permutations(values, 2))
+        }
+        for pair, tasks in pairs.items():
+            assert [task.result() for task in tasks] == [alone[value] for value in pair]
+        assert len({task.id for task in pairs["seven", b"seven"]}) == 1
 
 
 def test_task_that_has_been_claimed_or_cancelled_absorbs_nothing(steps_sim: Simulation) -> None:
