@@ -99,6 +99,7 @@ def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
         print(json.dumps(_entry(job) | {"failures": list(map(failure_entry, failures))}))
         return
     fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
+    fields["merging"] = job.merging.removeprefix("merging ")  # the label says it
     for key, value in [*fields.items(), *(("failure", _failure_line(outcome)) for outcome in failures)]:
         if value:
             print_text(f"{key:>10}  {one_line(value)}")

@@ -6,7 +6,7 @@ import json
 import logging
 import sqlite3
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ import pytest
 from palm import RegisteredServer
 from palm.cli.main import main
 from palm.connectors import merge_progress
+from palm.named_jobs.jobs import NamedJobs
 from tests.support.cluster import Cluster
 from tests.support.etcd import free_ports
 
@@ -87,6 +88,13 @@ def test_each_step_of_a_merge_is_printed_once(shell: Shell, letters: Cluster, tm
     )
     printed = [line for line in capsys.readouterr().err.splitlines() if "merging" in line]
     assert printed == [f"palm job: merging {tmp_path / 'out'}: {step}" for step in ("0%", "done")]
+
+
+def test_a_merge_is_shown_with_one_label(shell: Shell, tmp_path: Path, monkeypatch):
+    assert shell.job("letters.odd", "--name", "a", stdin=b"2\n")[0] == 0
+    info = NamedJobs.info
+    monkeypatch.setattr(NamedJobs, "info", lambda *args: replace(info(*args), merging="merging /out.csv: 40%"))
+    assert "   merging  /out.csv: 40%" in shell.jobs("show", "a")[1].splitlines()
 
 
 def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp_path: Path) -> None:
