@@ -57,6 +57,8 @@ _INTERVAL_STEPS = {
 _NUMBER = re.compile(r"[-+]?\d*\.?\d+(?:[eE][-+]?\d{1,3})?")
 _POSTGRES_ONLY_TIME = re.compile(r"-?infinity|\d{4}-.* BC|24:00:00|-?\d+ (?:year|mon)s?(?: [-+\d].*)?")
 """Matches PostgreSQL's text for the times and intervals that Python cannot hold."""
+_POSTGRES_INTERVAL = re.compile(r"(?:\d+ days? [-+]?|-\d+ days [-+]|-?)\d+:\d\d:\d\d(?:\.\d+)?")
+"""Matches an interval as PostgreSQL writes it. Its hours must not become days, which differ when the clocks change."""
 _SIZE = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
 
 
@@ -140,7 +142,7 @@ def for_postgres(raw: Any, value: Any, sql_type: str) -> str | bytes | None:
     text = as_text(raw) or ""
     if "\0" in text or sql_type not in ("text", "bigint") and _is_rounded(text, value, sql_type):
         raise ValueError
-    if isinstance(value, timedelta) and sql_type.startswith("interval"):
+    if isinstance(value, timedelta) and sql_type.startswith("interval") and not _POSTGRES_INTERVAL.fullmatch(text):
         return f"{value.days} days {value.seconds:+} seconds {value.microseconds:+} microseconds"
     return text
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any, ContextManager, Sequence
 
 from palm.connectors.column_mapping import type_of_postgres, type_of_sqlite
-from palm.connectors.sql import UserDatabase, column_names, database_error_text, name_problem, quoted
+from palm.connectors.sql import UserDatabase, base_type_sql, column_names, database_error_text, name_problem, quoted
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.journal.sql_tokens import SQL_TOKEN
 from palm.named_jobs.connector import Batch, Connector, JobContext
@@ -23,6 +23,8 @@ PAGE_BYTES = 4 << 20
 
 _COUNT = re.compile(r"[\d?(]|FIRST$|NEXT$")
 """Matches the token after LIMIT, OFFSET or FETCH, unless that word is the name of a column."""
+
+_TYPE_MODIFIER = re.compile(r"\(.*\)|(?<=^interval) [a-z ]+")
 
 _OUTPUT_SETTINGS = {
     "extra_float_digits": "3",
@@ -176,9 +178,10 @@ class Query(Connector):
                 return dict(zip(self._checked(rows), [type_of_sqlite(name) for _, name in rows], strict=True))
             nulls = f"(SELECT palm_row.* FROM (SELECT) one LEFT JOIN {self._rows} ON false) r"
             rows = tx.execute(f"SELECT json_object_keys(row_to_json(r.*)) FROM {nulls}", self._parameters)
-            types = ", ".join(f"pg_typeof(r.{quoted(name)})::text" for name in self._checked(rows))
-            [names] = tx.execute(f"SELECT {types} FROM {nulls}", self._parameters)
-            return {column: type_of_postgres(name) for (column,), name in zip(rows, names, strict=True)}
+            types = ", ".join(f"pg_typeof(r.{quoted(name)})::oid" for name in self._checked(rows))
+            [oids] = tx.execute(f"SELECT {types} FROM {nulls}", self._parameters)
+            found = {oid: _find_type(tx, oid) for oid in set(oids)}
+            return {column: found[oid] for (column,), oid in zip(rows, oids, strict=True)}
 
     def _checked(self, rows: list[Row]) -> list[str]:
         """Return the column names with which the rows begin. Raises BadRequest for a duplicate or a missing key."""
@@ -242,6 +245,12 @@ class Query(Connector):
                 f"{self._key_values} FROM palm_settings, palm_page palm_row ORDER BY {key}"
             )
         return tx.execute(sql, [*self._parameters, *after])
+
+
+def _find_type(tx: Transaction, oid: int) -> ColumnType:
+    """Return the column type for a PostgreSQL type. Sizes, such as that of `numeric(5,2)`, make no difference."""
+    [(name,)] = tx.execute(f"SELECT {base_type_sql('?::oid', '-1')}", [oid])
+    return type_of_postgres(_TYPE_MODIFIER.sub("", name))
 
 
 def _only_statement(sql: str) -> str:

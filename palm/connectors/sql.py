@@ -18,6 +18,20 @@ from palm.ports.journal import Dialect, Transaction
 MAX_POSTGRES_NAME_BYTES = 63
 
 
+def base_type_sql(oid: str, modifier: str) -> str:
+    """Return a PostgreSQL expression for the name of a type, with each domain replaced by the type that it is based on.
+    The arguments are SQL expressions.
+    """
+    return f"""(WITH RECURSIVE palm_types (id, modifier, brackets, depth) AS (
+            SELECT {oid}, {modifier}, ''::text, 0
+            UNION ALL
+            SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
+                CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END,
+                CASE typtype WHEN 'd' THEN brackets ELSE brackets || '[]' END, depth + 1
+            FROM palm_types JOIN pg_type ON pg_type.oid = id WHERE typtype = 'd' OR typinput = 'array_in'::regproc
+        ) SELECT format_type(id, modifier) || brackets FROM palm_types ORDER BY depth DESC LIMIT 1)"""
+
+
 class UserDatabase:
     """A connection to an application's own database. PALM does not add journal tables or change database settings."""
 

@@ -11,7 +11,7 @@ from typing import Any, Iterator, NamedTuple, Sequence
 
 from palm.connectors.column_mapping import for_postgres, for_sqlite, in_json_form, postgres_type_for, sqlite_type_for
 from palm.connectors.row_order import Cells, RowOrder
-from palm.connectors.sql import UserDatabase, column_names, database_error_text, name_problem, quoted
+from palm.connectors.sql import UserDatabase, base_type_sql, column_names, database_error_text, name_problem, quoted
 from palm.connectors.stored_keys import StoredKeys
 from palm.connectors.writers import foreign_columns
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
@@ -28,10 +28,11 @@ INFERRED = "PALM inferred this type from the first results, and may widen it"
 
 _WIDENINGS = ("bigint", "double precision", "numeric")
 _COLUMNS = {
-    "sqlite": """SELECT name, upper(type), pk > 0, NULL, false, "notnull" AND dflt_value IS NULL AND NOT pk
-        FROM pragma_table_info(?)""",
-    "postgresql": """SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
-        col_description(attrelid, attnum), attidentity = 'a', attnotnull AND NOT atthasdef AND attidentity = ''
+    "sqlite": """SELECT name, upper(type), pk > 0, NULL, false, "notnull" AND dflt_value IS NULL AND NOT pk,
+        upper(type) FROM pragma_table_info(?)""",
+    "postgresql": f"""SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
+        col_description(attrelid, attnum), attidentity = 'a', attnotnull AND NOT atthasdef AND attidentity = '',
+        {base_type_sql("atttypid", "atttypmod")}
         FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
         WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
 }
@@ -46,6 +47,13 @@ class _Column(NamedTuple):
     """Whether the column is GENERATED ALWAYS AS IDENTITY, so that it cannot be written."""
     is_required: bool
     """Whether a new row needs a value for the column."""
+    base_type: str
+    """The type with each PostgreSQL domain replaced by the type that it is based on."""
+
+    def type_for(self, value: Any, hint: ColumnType) -> str:
+        """Return the type to convert a value to. A domain over JSON or `bytea` parses a plain string itself."""
+        is_plain_string = isinstance(value, str) and hint != "json"
+        return self.type if is_plain_string and self.base_type in ("json", "jsonb", "bytea") else self.base_type
 
 
 class _Statement(NamedTuple):
@@ -297,10 +305,11 @@ class Table(Connector):
             cells = {}
             for field, raw in raw_row.items():
                 column, value = targets[field], row[field]
+                sql_type = column.type_for(value, hints.get(field))
                 if field in special:
-                    raw, value = in_json_form(raw, value, hints[field], column.type)
+                    raw, value = in_json_form(raw, value, hints[field], sql_type)
                 try:
-                    cells[column.name] = convert(raw, value, column.type)
+                    cells[column.name] = convert(raw, value, sql_type)
                 except (ValueError, ArithmeticError):
                     raise ResultRejected(
                         f"the column {column.name!r} {column.type} of the table {self._name!r} cannot hold "
@@ -369,7 +378,7 @@ class Table(Connector):
             if is_number and needed != "numeric" and tx.execute(f"{any_row} abs({target} / 2) > 2 ^ 52 LIMIT 1"):
                 needed = "numeric"
             tx.execute(f"ALTER TABLE {self._sql_name} ALTER {target} TYPE {needed} USING {target}::text::{needed}")
-            columns = columns | {name: column._replace(type=needed)}
+            columns = columns | {name: column._replace(type=needed, base_type=needed)}
         return columns
 
     def _as_row(self, value: Any, columns: dict[str, _Column]) -> dict[str, Any]:

@@ -104,7 +104,7 @@ def typed_value(value: Any, column_type: ColumnType) -> Any:
         except (ValueError, ArithmeticError, KeyError):
             return value
     if isinstance(column_type, list) and isinstance(value, list):
-        return [typed_value(item, column_type[0]) for item in value]
+        return [typed_value(item, _type_of_item(item, column_type)) for item in value]
     if isinstance(column_type, dict) and isinstance(value, dict):
         return {name: typed_value(item, column_type.get(name)) for name, item in value.items()}
     if isinstance(column_type, dict) and isinstance(value, list) and len(value) == len(column_type):
@@ -217,10 +217,18 @@ def restore_numbers(result: bytes, payload: bytes, types: ColumnType) -> bytes:
 def _convert_items(convert: Callable[[Any, ColumnType], Any], value: Any, column_type: ColumnType) -> Any:
     """Call `convert` with each item of a list or dict, and with the type that the column gives that item."""
     if isinstance(value, list):
-        return [convert(item, column_type[0] if isinstance(column_type, list) else None) for item in value]
+        return [convert(item, _type_of_item(item, column_type)) for item in value]
     fields = column_type if isinstance(column_type, dict) else {}
     *_, default = None, *map_members(column_type)
     return {name: convert(item, fields.get(name, default)) for name, item in value.items()}
+
+
+def _type_of_item(item: Any, list_type: ColumnType) -> ColumnType:
+    """Return the type of an item of a list. PostgreSQL's array types do not say how many dimensions a value has."""
+    if not isinstance(list_type, list):
+        return None
+    is_dimension = isinstance(item, list) and isinstance(list_type[0], str) and kind_of(list_type[0]) != "json"
+    return list_type if is_dimension else list_type[0]
 
 
 def _with_floats(value: Any, column_type: ColumnType) -> Any:

@@ -11,7 +11,7 @@ import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import msgspec
@@ -277,6 +277,57 @@ def test_a_value_has_the_same_json_in_every_sink_that_stores_json(client, postgr
         assert list(map(json.loads, connection.execute(select).fetchone())) == list(expected.values())
     assert postgres[0].execute(select).fetchone() == expected
     assert json.loads((tmp_path / "forms.jsonl").read_text()) == json.loads(*topics.read("forms")) == expected
+
+
+BASE_VALUES = {
+    "bytea": (r"\x00ff", "AP8="),
+    "interval": ("26:00:00", "P1DT7200S"),
+    "numeric(5,2)": ("1.10", "1.10"),
+    "jsonb": ('"1"', "1"),
+}
+"""A value of each PostgreSQL type, and its JSON form with fractions as text."""
+
+
+@pytest.mark.parametrize("dimensions", [0, 1, 2, 3])
+def test_domains_and_dimensions_change_no_value(client, postgres, tmp_path, dimensions):
+    database, url = postgres
+    name = f"shape{dimensions}"
+    types, literals, expected = [], [], []
+    for number, (base, (text, form)) in enumerate(BASE_VALUES.items()):
+        if base == "jsonb" and dimensions > 1:  # its second dimension cannot be told from a JSON array
+            continue
+        literal, domain, array = f"'{text}'::{base}", f"{name}_{number}", "[]" * dimensions
+        for _ in range(dimensions):
+            literal, form = f"ARRAY[{literal}]", [form]
+        database.execute(f"CREATE DOMAIN {domain} AS {base}; CREATE DOMAIN {domain}_outer AS {domain}{array}")
+        for source, sink in product([base + array, domain + array, f"{domain}_outer"], repeat=2):
+            types.append(sink)
+            literals.append(f"{literal}::{source}")
+            expected.append(form)
+    names = [f"c{number}" for number in range(len(types))]
+    database.execute(f"CREATE TABLE {name} (id int PRIMARY KEY, {', '.join(map('{} {}'.format, names, types))})")
+    select = f"SELECT 1 AS id, {', '.join(map('{} AS {}'.format, literals, names))}"
+
+    sinks = [Table(name, url=url), Files(tmp_path / "out.jsonl")]
+    run = client.run(name, Query(select, url=url), "rows.mapping", into=sinks)
+
+    assert [str(failure.error) for failure in run.failures()] == []
+    as_text = "SELECT row_to_json(r)::text FROM ({}) r".format
+    assert database.execute(as_text(f"TABLE {name}")).fetchall() == database.execute(as_text(select)).fetchall()
+    assert list(json.loads((tmp_path / "out.jsonl").read_text(), parse_float=str).values()) == [1, *expected]
+
+
+def test_a_domain_refuses_to_round_and_parses_plain_strings(client, postgres):
+    database, url = postgres
+    database.execute("CREATE DOMAIN price AS numeric(5,2); CREATE DOMAIN doc AS jsonb; CREATE DOMAIN blob AS bytea")
+    database.execute("CREATE TABLE domains (id int PRIMARY KEY, price price, doc doc, data blob)")
+    rows = [{"id": 1, "price": 1.239}, {"id": 2, "price": 1.25, "doc": "[1]", "data": r"\x01"}]
+
+    run = client.run("domains", rows, "rows.mapping", into=Table("domains", url=url))
+
+    [failure] = run.failures()
+    assert "'price'" in str(failure.error) and "without changing it" in str(failure.error)
+    assert database.execute("TABLE domains").fetchall() == [{"id": 2, "price": 1.25, "doc": [1], "data": b"\1"}]
 
 
 def test_a_model_gets_the_same_bytes_from_a_topic_as_it_has_written(client, topics):
