@@ -252,7 +252,7 @@ class TaskRoutes:
         if wait_s:
             with self._drain.interruptible(), suppress(WaitTimeout):
                 await self._client.wait_for_task(id, wait_s)
-        stored = await self._client.use_tasks(lambda table: table.read_outcome(id))
+        stored = await self._client.use_tasks(lambda table: table.read(id))
         return stored.info, stored.results
 
 

@@ -23,7 +23,7 @@ from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.payloads.marks import remove_marks, tidy_if_json
-from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
+from palm.ports.journal import MIN_TIMEOUT_S, Journal, confirmed_reads, journal_timeout
 from palm.runtime.client.route_text import route_text
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
@@ -253,7 +253,11 @@ def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalErr
     """Return the task, or the error if the journal is unavailable, between the monotonic times before and after."""
     read_at = time.monotonic()
     try:
-        return read_at, table.read_outcome(id), time.monotonic()
+        stored = table.read(id)
+        if stored.info.error is not None:  # a server that is behind may have missed the task's replay
+            with confirmed_reads():
+                stored = table.read(id)
+        return read_at, stored, time.monotonic()
     except JournalError as error:
         if error.reason != "unavailable":
             raise

@@ -22,7 +22,6 @@ from palm.errors import (
     PalmError,
     format_exception_line,
 )
-from palm.journal.replication import MAY_BE_BEHIND, behind_error
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, confirmed_reads, journal_timeout
 from palm.runtime.client.running_jobs import duration_text
@@ -96,7 +95,6 @@ class _InfoRow(NamedTuple):
 
 
 _INFO = ", ".join(_InfoRow._fields)
-_STORED = f"number, result_count, result_form, result, dispatcher, {_INFO}"
 
 
 class _CancelRow(NamedTuple):
@@ -214,21 +212,10 @@ class TaskTable:
 
     def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
-        return _stored_task(self._read(id, _STORED))
-
-    def read_outcome(self, id: str) -> StoredTask:
-        """Like `read`, but raise JournalError if the task has finished on a server that may be behind. That server may
-        have missed a replay, or a deletion after which the id was used again.
-        """
-        behind_sql = MAY_BE_BEHIND if self.journal.dialect == "postgresql" else "FALSE"
-        may_be_behind, *row = self._read(id, f"{behind_sql}, {_STORED}")
-        stored = _stored_task(row)
-        if may_be_behind and stored.info.finished_at is not None:
-            raise behind_error(self.journal.url)
-        if stored.info.error is None:  # confirming every result would more than double the cost of reading it
-            return stored
-        with confirmed_reads():
-            return self.read(id)
+        columns = f"number, result_count, result_form, result, dispatcher, {_INFO}"
+        number, count, form, result, dispatcher, *rest = self._read(id, columns)
+        results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
+        return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
 
     def route(self, id: str) -> Route:
         return parse_queue(self._look_up(id, "queue")[0]).route
@@ -721,12 +708,6 @@ def server_of(info: TaskInfo) -> str:
 
 def _placeholders(values: Sequence[object]) -> str:
     return ", ".join("?" * len(values))
-
-
-def _stored_task(row: Sequence[Any]) -> StoredTask:
-    number, count, form, result, dispatcher, *rest = row
-    results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-    return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
 
 
 def _info(values: Sequence[Any]) -> TaskInfo:

@@ -22,10 +22,8 @@ from palm.messaging.dead_letters.journal_store import JournalDeadLetterStore
 from palm.ports.journal import journal_timeout
 from palm.tasks.table import TaskTable
 from tests.conformance.test_journal_deployments import ids, sql
-from tests.gateway.conftest import gateway
-from tests.gateway.test_head import head
 from tests.support import forked
-from tests.support.cluster import cluster, wait_until
+from tests.support.cluster import wait_until
 
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
@@ -187,40 +185,6 @@ def test_lagging_standby_and_replaced_primary_give_no_definite_answer(
         assert new.info().state == "waiting"
         stale.enqueue("mail.send", id="newest")
     assert isinstance(pair.cancel_waits(client.task("newest").info), JournalError)
-
-
-def test_result_comes_only_from_a_server_that_is_not_behind(pair: Pair, client: Client) -> None:
-    def finish(url: str, result: str) -> None:
-        outcome = f"state = 'done', finished_at = 1, due_at = 1e12, result_count = 1, result = '{result}'"
-        sql(url, f"UPDATE palm_tasks SET {outcome}")
-
-    def show_result(url: str) -> subprocess.CompletedProcess[bytes]:
-        command = [sys.executable, "-m", "palm", "tasks", "show", "report", "--result", "--journal", url]
-        return forked.run(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-
-    client.enqueue("mail.send", id="report")
-    finish(pair.primary, "old")
-    pair.catch_up()
-    sql(pair.standby, "SELECT pg_wal_replay_pause()")
-    pair.wait_for(pair.standby, "SELECT 1 WHERE pg_get_wal_replay_pause_state() = 'paused'")
-    client.task("report").delete()
-    task = client.enqueue("mail.send", id="report")
-    finish(pair.primary, "new")
-    with closing(Client(journal=pair.standby)) as stale, cluster() as made:
-        assert stale.task("report").state == "done"
-        for question in stale.task("report").result, stale.task("report").results:
-            with pytest.raises(JournalError, match="may be behind"):
-                question(timeout=0)
-        url = gateway(made, "--journal", pair.standby).url
-        for path in "/tasks/report", "/tasks/report/result":
-            assert " 503 " in head(url, path)[0]
-    assert b"may be behind" in show_result(pair.standby).stderr
-
-    sql(pair.standby, "SELECT pg_wal_replay_resume()")
-    pair.cut_off()
-    assert task.result(timeout=0) == b"new"
-    pair.configure(pair.primary, "default_transaction_read_only", "on")
-    pytest.raises(JournalError, task.result, timeout=0)
 
 
 def test_primary_gives_definite_answers_also_to_a_read_only_role(pair: Pair, client: Client) -> None:
