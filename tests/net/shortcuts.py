@@ -11,7 +11,6 @@ from pathlib import Path
 
 import palm
 from palm.core.client.fast_path import ClientFastPath
-from palm.core.reduction.folding import Folding
 from palm.core.server.fast_path import ServerFastPath
 from palm.core.server.forwarder import Forwarder
 from palm.net.threads import executor
@@ -33,7 +32,7 @@ SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and 
     "borrowed loop": [(SharedLoop, "borrow")],
     "unchecked bytes": [(Outcomes, "passes_bytes_through")],
 }
-NAMES = [*SHORTCUTS, "shared table", "waiting table", "early flush", "held outcome", "preemption"]
+NAMES = [*SHORTCUTS, "shared table", "early flush", "held outcome", "preemption"]
 ON: set[str] = set(NAMES)
 USED: Counter[str] = Counter()
 EXECUTIONS: list[list] = []
@@ -84,17 +83,12 @@ def install(patch) -> None:
     continue_from, send = fold.FoldCall.continue_from, executor.ThreadExecutor._call_on_loop
     flush = switched("early flush", lambda *arguments: send(*arguments) or True)
     patch(fold.FoldCall, "continue_from", switched("shared table", share_table))
-    open_keys, wait = Folding.open_keys, fold.FoldCall._report_all_but_last
-    patch(Folding, "open_keys", lambda *arguments: open_keys(*arguments) if "waiting table" in ON else 0)
-    patch(fold.FoldCall, "_report_all_but_last", lambda call: USED.update(["waiting table"]) or wait(call))
     patch(executor.ThreadExecutor, "_call_on_loop", call_on_loop)
     start, hold = CoroutineLoop.start, switched("held outcome", bool)
     patch(CoroutineLoop, "start", start_coroutines)
     finish, preempt = RunQueue.finish, switched("preemption", bool)
     patch(RunQueue, "finish", finish_as_if_slow)
     patch(executor, "FLUSH_INTERVAL_NS", 0)
-    patch(fold, "MIN_KEYS_TO_WAIT", 1)
-    patch(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
 
 
 def switch(names: list[str]) -> None:
