@@ -52,6 +52,10 @@ ROWS = {
     "large": Row("large", "1 MiB payloads", False, "raw pyzmq"),
     "call": Row("call", "One call at a time", True, "raw pyzmq"),
     "call_threads": Row("call_threads", "Calls from four threads"),
+    "affinity": Row("affinity", "60 keys on three instances"),
+    "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", False, "without affinity"),
+    "affinity_hot_key": Row("affinity", "One hot key", False, "without affinity"),
+    "affinity_latency": Row("affinity", "One call at a time with a key", False, "without affinity"),
     "shared_server": Row("shared_server", "A 20 ms call beside another client's batch", True),
     "scale_out": Row("scale_out", "Three workers join a running batch", True),
     "overload": Row("overload", "100 calls/s to a worker that can answer 50", True),
@@ -91,7 +95,7 @@ def rendered(results: Results) -> dict[str, str]:
             systems = list(figure.get("systems", {"PALM": figure["palm"]}).items())
             palm, others = f"{_number(systems[0][1])} {figure['unit']}", dict(systems[1:])
             others |= {row.baseline: figure["raw"]} if row.baseline else {}
-            rounds = len(figure["palm_rounds"])
+            rounds = len(figure["palm_rounds"]) or 1
         full.append([f"`{row.benchmark}`", row.workload, palm, _listed(others), str(rounds)])
         if row.in_readme:
             others.pop("ButterflyServer", None)

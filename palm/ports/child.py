@@ -110,7 +110,7 @@ CallEnded = Callable[[Sequence[Any], int], None]
 
 
 class Notice(IntEnum):
-    """What a call in a child process has been told. Each notice includes the weaker ones."""
+    """A notice of cancellation for a call in a child process. Each notice includes the weaker ones."""
 
     NONE = 0
     REQUEST = 1

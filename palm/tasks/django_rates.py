@@ -57,7 +57,7 @@ class Rates:
         return True
 
     def _count_workers(self, tx: TaskTransaction) -> int:
-        """They are counted in the journal, because they need not share a registry."""
+        """Count the live workers in the journal, because they need not share a registry."""
         if self._workers[0] != tx.now:
             sql = "SELECT COUNT(*) FROM palm_dispatchers WHERE namespace = ? AND server = ? AND seen_at > ?"
             [(count,)] = tx.execute(sql, [tx.namespace, self._server, tx.now - DISPATCHER_TIMEOUT_S])

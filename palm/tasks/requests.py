@@ -89,7 +89,7 @@ class NewTask(NamedTuple):
     form: str
     payload: bytes
     identity: bytes | None = None
-    """What `unique=` compares instead of the payload, if that differs for each call."""
+    """The bytes that `unique=` compares instead of the payload, if the payload differs for each call."""
 
 
 class Request(NamedTuple):

@@ -102,7 +102,7 @@ def _add_burst(job: Pipeline, rng: random.Random, burst: int, start_s: float, fa
 
 
 class Observed:
-    """What the functions and the generator of the running example have done."""
+    """The record of the functions and the generator of the running example."""
 
     def __init__(self) -> None:
         self.is_repaired = False

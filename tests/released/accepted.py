@@ -71,6 +71,19 @@ MANY_FUNCTIONS = Difference(
         "tests/sim/test_many_functions.py::test_server_with_a_hundred_functions_is_found_with_its_types",
     ),
 )
+CHECKED_NEEDS_EVIDENCE = Difference(
+    "`palm check` needs more runs to call a function checked",
+    "0.5.0 passed racy functions if its budget ended before it had tested their writes.",
+    (
+        "tests/check/test_correct_examples.py::test_django_bank_has_its_bug_until_it_is_fixed",
+        "tests/check/test_verdicts.py::test_correct_server_has_no_error",
+    ),
+)
+NEIGHBOUR_DECIDES_NO_FATE = Difference(
+    "a Django task survives another task's crash",
+    "0.5.0 failed an `at_most_once` task with `FateUnknown` if another task crashed the process that they shared.",
+    ("tests/django/test_django.py::test_backend_honours_the_contract",),
+)
 
 ACCEPTED = (
     FINISHES_WORK,
@@ -82,4 +95,6 @@ ACCEPTED = (
     REDUCER_FAILS_KEY,
     UNSENT_IS_DEFINITE,
     MANY_FUNCTIONS,
+    CHECKED_NEEDS_EVIDENCE,
+    NEIGHBOUR_DECIDES_NO_FATE,
 )

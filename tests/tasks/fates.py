@@ -37,7 +37,7 @@ INDEX = st.integers(0, 1)
 
 @dataclass
 class Wish:
-    """What a task was asked to do. `target` is the name by which it can be paused."""
+    """A task's instructions. `target` is the name by which it can be paused."""
 
     function: str
     target: str
