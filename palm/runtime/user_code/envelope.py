@@ -114,11 +114,15 @@ class Work(Struct):
         """Return the seconds until the deadline that the user has set, and until the first caller stops waiting because
         of that deadline or its timeout. Each is None without such a limit, and 0 once it has passed.
         """
+        if not self.together:
+            return self._own_time_left()
+        # A batch continues for as long as any of its messages may.
+        deadlines, patiences = zip(*(other._own_time_left() for other in self.together), strict=True)
+        return None if None in deadlines else max(deadlines), None if None in patiences else max(patiences)
+
+    def _own_time_left(self) -> tuple[float | None, float | None]:
         if self.expires is None:
             return None, None
-        if self.together:
-            deadlines, patiences = zip(*(other.time_left() for other in self.together), strict=True)
-            return None if None in deadlines else max(deadlines), max(patiences)
         left_s, overtime_s = (self.expires - self.now()) / 1e9, self.batch.header.overtime_s
         patience_s = max(0.0, left_s - (overtime_s or 0))
         if overtime_s is None:
