@@ -47,7 +47,7 @@ settings.load_profile("palm")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("hypothesis_seed") is not None:  # `derandomize` would make Hypothesis ignore the seed
+    if config.getoption("hypothesis_seed", None) is not None:  # `derandomize` would make Hypothesis ignore the seed
         settings.register_profile("seeded", settings.default, derandomize=False, database=None)
         settings.load_profile("seeded")
     config.pluginmanager.register(tools)
@@ -223,7 +223,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 def report_how_to_repeat(terminalreporter: pytest.TerminalReporter) -> None:
     """Print a command for each test that failed with a seed other than CI's."""
-    seed = terminalreporter.config.getoption("hypothesis_seed")
+    seed = terminalreporter.config.getoption("hypothesis_seed", None)
     sizes = [f"{name}={os.environ[name]}" for name in ("PALM_ALL_EXAMPLES", "PALM_SYSTEM_CASES") if name in os.environ]
     for report in terminalreporter.getreports("failed") if seed is not None else ():
         command = shlex.join([*sizes, "pytest", f"--hypothesis-seed={seed}", "--timeout=0", report.nodeid])

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, Callable, Iterator, Literal, Sequence
 
 from palm.core.ledger import Ledger
+from palm.core.pickling import accept_older_pickles
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
@@ -36,6 +37,7 @@ _COLUMNS = (
 )
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class JobInfo:
     """The state of a named job, as of its last commit.

@@ -52,6 +52,7 @@ IDLE_GENERATOR_ENDS = Difference(
 POISON_IS_DEAD_LETTERED = Difference(
     "a message that crashes a reduction's child processes is a dead letter",
     "0.5.0 failed the message's key instead, and so lost the other messages of that key without a dead letter.",
+    ("tests/sim/test_reduce_jobs.py::test_reduction_in_child_processes_loses_only_the_key_of_a_poison_message",),
 )
 REDUCER_FAILS_KEY = Difference(
     "a reduce function that raises fails its key",

@@ -156,7 +156,7 @@ def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
         assert tuple(job.ledger) == (12, 0, 0, 0, 12, 0)
 
 
-def test_reduction_in_child_processes_loses_only_the_key_of_a_poison_message() -> None:
+def test_reduction_in_child_processes_dead_letters_only_the_poison_message() -> None:
     """An instance also dies during the job. The three messages of key "d" reach one worker, and meet in one fold."""
     with simulate(JoinInChild, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
@@ -165,9 +165,9 @@ def test_reduction_in_child_processes_loses_only_the_key_of_a_poison_message() -
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
         [error] = [result for result in results if isinstance(result, Exception)]
-        assert [result for result in results if result is not error] == [b"".join(messages)]
-        assert error.sequence is None and "key b'd': 3 child processes died" in str(error)
-        assert tuple(job.ledger) == (603, 602, 1, 0, 0, 0)
+        assert [result for result in results if result is not error] == [b"".join(messages), b"d1d2"]
+        assert isinstance(error, DeadLettered) and error.sequence == 601
+        assert tuple(job.ledger) == (603, 602, 0, 0, 1, 0)
 
 
 @pytest.mark.parametrize("drain_after_s", [0.002, 0.008, 0.05])
