@@ -16,8 +16,6 @@ from threading import Timer
 from types import TracebackType
 from typing import Any, Callable, Self
 
-from palm.testbed.etcd import Ports
-
 REPOSITORY = Path(__file__).resolve().parent.parent
 
 END_S = 10.0
@@ -135,11 +133,13 @@ def ask(target: str, **arguments: Any) -> Any:
 
 def free_port() -> int:
     """Reserve a loopback port. A client that connects before the server listens cannot take it by accident."""
+    from palm.testbed.etcd import Ports  # the previous release imports this file too, and has no such package
+
     _held.append(Ports(1))
     return _held[-1].numbers[0]
 
 
-_held: list[Ports] = []
+_held: list[Any] = []
 
 
 def cpu_s(pids: list[int]) -> float:
