@@ -135,11 +135,12 @@ def free_port() -> int:
     """Reserve a loopback port. A client that connects before the server listens cannot take it by accident."""
     from palm.testbed.etcd import Ports  # the previous release imports this file too, and has no such package
 
-    _held.append(Ports(1))
-    return _held[-1].numbers[0]
+    ports = Ports(1)
+    _held.append(ports)
+    return ports.numbers[0]
 
 
-_held: list[Any] = []
+_held: list[object] = []
 
 
 def cpu_s(pids: list[int]) -> float:
