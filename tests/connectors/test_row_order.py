@@ -93,7 +93,7 @@ def test_keyed_topic_ends_on_the_newest_result_of_a_stream(job):
 
 
 def test_process_that_has_lost_its_stream_does_not_record_a_newest_result(job):
-    """It could replace the next owner's newer result, and a retry would then write the older one again."""
+    """A former owner must not replace a newer result, or a retry would write the older one again."""
 
     def check_owner(tx):
         raise JobTakenOver("taken over")
