@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
@@ -54,8 +55,16 @@ class EtcdFaults:
         self._tasks = BackgroundTasks(lambda error: fail(f"could not inject a registry fault: {error}"))
         self._thread = ThreadPoolExecutor(1)
         """Runs the blocking operations, in order."""
+        self._last_operation: asyncio.Future[None] | None = None
+        self._delay_s = 0.0
+        """How long after its step the last fault took effect. Only `_thread` uses this attribute."""
         self._admin_lock = asyncio.Lock()
         """The lock that serializes administrative operations on etcd."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a fault is still being injected or undone, although the script has moved on."""
+        return self._last_operation is not None and not self._last_operation.done()
 
     # -- the whole cluster --------------------------------------------------------------------------------------------
 
@@ -128,12 +137,12 @@ class EtcdFaults:
         if not self._is_member(target):
             return self._outage(partial(self._etcd.freeze, self.members), self._etcd.thaw)
         return ActionResult(
-            self._apply_to_member(step, target, partial(self._etcd.freeze, 1)), (Undo(self._run, self._etcd.thaw),)
+            self._apply_to_member(step, target, partial(self._etcd.freeze, 1)), (Undo(self._run_undo, self._etcd.thaw),)
         )
 
     def _outage(self, begin: Callable[[], None], end: Callable[[], None]) -> ActionResult:
         self._run(begin)
-        return ActionResult(count_from_now(self._failures), (Undo(self._run, end),))
+        return ActionResult(count_from_now(self._failures), (Undo(self._run_undo, end),))
 
     async def aclose(self) -> None:
         """Cancel all pending operations."""
@@ -171,7 +180,7 @@ class EtcdFaults:
 
     def _restart_member(self, step: str) -> None:
         if self._members[step] >= 0:
-            self._run(partial(self._etcd.restart, self._members[step]))
+            self._run_undo(partial(self._etcd.restart, self._members[step]))
 
     async def _expire(self, peers: Collection[Peer]) -> int:
         async with aclosing(EtcdRegistry(self._etcd.settings)) as registry:
@@ -192,13 +201,33 @@ class EtcdFaults:
         """Run an operation on the etcd cluster. If the members are local processes, the operation runs immediately on
         the calling thread. If controlling a member is slow, as with containers, it runs on a background thread.
         """
+        requested_at = time.monotonic()
+
+        def run_and_measure() -> None:
+            operation()
+            self._delay_s = time.monotonic() - requested_at
+
         if self._etcd.is_immediate:
             operation()
         else:
-            self._run_on_thread(operation)
+            self._run_on_thread(run_and_measure)
+
+    def _run_undo(self, undo: Callable[[], None]) -> None:
+        """End a fault like `_run`, but as late as it began. A busy container engine would otherwise shorten it."""
+        requested_at = time.monotonic()
+
+        def wait_and_undo() -> None:
+            time.sleep(max(0, requested_at + self._delay_s - time.monotonic()))
+            undo()
+
+        if self._etcd.is_immediate:
+            undo()
+        else:
+            self._run_on_thread(wait_and_undo)
 
     def _run_on_thread(self, operation: Callable[[], None]) -> asyncio.Future[None]:
-        return self._spawn(asyncio.wrap_future(self._thread.submit(operation)))
+        self._last_operation = self._spawn(asyncio.wrap_future(self._thread.submit(operation)))
+        return self._last_operation
 
     def _spawn(self, work: Awaitable[T]) -> asyncio.Future[T]:
         return self._tasks.add(asyncio.ensure_future(work))

@@ -135,7 +135,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
 
     def is_finished() -> bool:
         testbed.raise_if_failed()
-        return script.is_done and jobs <= testbed.collector.ended
+        return script.is_done and not testbed.registry.is_busy and jobs <= testbed.collector.ended
 
     while not is_finished() and real_clock.now < clock.faults_until_ns:
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from dataclasses import dataclass, field
+
+import pytest
 
 from palm.core.message import JobId, Peer
 from palm.scenario.targets import RegistryMembers, SameAs
@@ -95,4 +98,30 @@ async def test_slow_registry_faults_run_in_order_in_the_background() -> None:
         while len(member.done) < 2:
             await asyncio.sleep(0.001)
     assert member.done == ["kill", "start"]
+    await etcd_faults.aclose()
+
+
+@in_loop
+async def test_outage_that_begins_late_keeps_its_length() -> None:
+    engine_is_free, times = threading.Event(), []
+
+    class Member(FakeMember):
+        def freeze(self) -> None:
+            assert engine_is_free.wait(60)
+            times.append(time.monotonic())
+
+        def thaw(self) -> None:
+            times.append(time.monotonic())
+
+    etcd_faults = EtcdFaults(RealEtcd([Member()], is_immediate=False), failures=lambda: 0, fail=pytest.fail)
+    outage = etcd_faults.lose_quorum()
+    await asyncio.sleep(0.1)  # the length of the outage
+    outage.undo[0]()
+    assert etcd_faults.is_busy
+    engine_is_free.set()
+    async with asyncio.timeout(60):
+        while etcd_faults.is_busy:
+            await asyncio.sleep(0.001)
+    frozen_at, thawed_at = times
+    assert thawed_at - frozen_at >= 0.1
     await etcd_faults.aclose()
