@@ -102,6 +102,12 @@ class Work(Struct):
     def is_cancelled(self) -> bool:
         return self.invocation is not None and self.invocation.is_cancelled(self.index)
 
+    def narrow_batch(self, works: Sequence[Work]) -> None:
+        """Keep only these messages in a batch call. The object stays the same, because cancellations are sent to it."""
+        narrowed = batch_work(works, works[0])
+        for field in ("batch", "index", "tries", "expires", "together", "invocation"):
+            setattr(self, field, getattr(narrowed, field))
+
     def is_over(self, index: int) -> bool:
         """Whether nobody will receive the message's result. After a mere request to stop, somebody does."""
         if self.invocation is not None and self.invocation.is_cancelled(index):

@@ -310,16 +310,13 @@ class _Chain:
                 outcomes += outcomes[-1:] * (len(works) - len(outcomes))
                 break
         admitted = [index for index, error in enumerate(outcomes) if error is None]
-        together = [works[index] for index in admitted]
-        for work in together:
-            work.together = together
         try:
             raise_if(
                 next((error for error in outcomes if error is not None and not isinstance(error, Exception)), None)
             )
             results: Any = []
             if admitted:
-                CURRENT.set(together[0])
+                first.narrow_batch([works[index] for index in admitted])
                 traced = self._tracing and self._tracing.around_batch([contexts[index] for index in admitted])
                 with traced or nullcontext():
                     results = self._function([payloads[index] for index in admitted])
