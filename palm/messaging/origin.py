@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import Enum
 
 from msgspec import Struct
@@ -33,8 +33,10 @@ class Origin(Struct, eq=False):
     """Wakes the code that waits for the call."""
     on_read: Callable[[], None] | None = None
     """For a stream, called before each attempt to read a result."""
-    on_error: Callable[[BaseException], None] | None = None
-    """For a stream, called with the exception that its iterator raises."""
+    on_error: Callable[[BaseException], Awaitable[None]] | None = None
+    """For a stream, awaited before its iterator raises this exception."""
+    before_cancelled: Callable[[], Awaitable[None]] | None = None
+    """Awaited before a call that was asked to stop raises `JobCancelled`."""
     is_requested: bool = False
     repeat_at: int = 0
 

@@ -2,7 +2,8 @@
 
 `gather(self.acall(...))` makes its call in a task that only the function waits for, whereas the task in
 `await self.rates` may serve other messages too. asyncio has no public API for the difference, so this module reads the
-callbacks of futures. It treats anything that it does not recognize as shared, which at worst lets work finish.
+callbacks of futures, and counts the references to them. It treats anything that it does not recognize as shared, which
+at worst lets work finish.
 """
 
 from __future__ import annotations
@@ -10,48 +11,108 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
-from collections.abc import Iterator
+import weakref
+from collections import Counter
+from collections.abc import Callable
 from contextvars import Context
-from types import GeneratorType
+from types import CellType, GeneratorType, MethodType
 from typing import Any
+
+TaskRef = weakref.ref[Any]
+"""PALM refers to a task weakly, because a reference of its own would make the task look shared."""
 
 _AWAIT_REFERENCES = 3
 """The references to the future in `await gather(...)`: from its callback, the waiting task and the `await`."""
 
 _SUSPENDED_TYPES = {"coroutine", "generator", "async_generator", "async_generator_asend", "async_generator_athrow"}
+_SUSPENDED_TYPES |= {"FutureIter", "list_iterator"}
 
 
-def is_awaited_by(task: Any, function: asyncio.Task[Any]) -> bool:
-    """Return whether `task` is the function's own task, or works only for it through `gather`, `wait_for` or a
-    `TaskGroup`.
+def current_task() -> TaskRef | None:
+    task = asyncio.current_task()
+    return None if task is None else weakref.ref(task)
+
+
+def is_running(task: Any) -> bool:
+    return task is not None and not task.done()
+
+
+def tasks_up_to(function: asyncio.Task[Any], task: TaskRef) -> list[TaskRef]:
+    """Return `task` and the tasks that wait for it, up to the function's own. The list is empty if the function does
+    not wait for the task, or if other messages could.
     """
-    while task is not None and task is not function:
-        task = _owner_of(task)
-    return task is function
+    waiters = [task]
+    while waiters[-1]() is not function:
+        if not is_running(waiters[-1]()) or (owner := _owner_of(waiters[-1])) is None:
+            return []
+        waiters.append(owner)
+    return waiters
 
 
-def tasks_in_threads(loop: asyncio.AbstractEventLoop) -> Iterator[tuple[asyncio.Task[Any], Context | None]]:
-    """Yield each task that is waiting in `asyncio.to_thread`, with the context of its thread."""
+def task_in_thread(loop: asyncio.AbstractEventLoop, matches: Callable[[Context], bool]) -> TaskRef | None:
+    """Return the task that is waiting in `asyncio.to_thread` for a thread with a matching context."""
     for task in asyncio.all_tasks(loop):
-        for suspended in _suspended_in(task):
-            if getattr(suspended, "cr_code", None) is asyncio.to_thread.__code__ and suspended.cr_await is not None:
-                yield task, suspended.cr_frame.f_locals.get("ctx")
+        for call in _calls_in(task, asyncio.to_thread):
+            if matches(call.cr_frame.f_locals["ctx"]):
+                return weakref.ref(task)
+    return None
 
 
-def _owner_of(task: Any) -> Any:
+def awaited_by(task: Any) -> list[Any]:
+    """Return the tasks that this one is waiting for directly, in `gather` or in `wait_for`."""
+    waiter = task._fut_waiter
+    found = [waiter, *getattr(waiter, "_children", ()), *gc.get_referents(*_calls_in(task, asyncio.wait_for))]
+    return [other for other in found if isinstance(other, asyncio.Task)]
+
+
+def scopes_of(task: Any) -> set[Any]:
+    """Return the task groups and timeouts that a waiting task has entered."""
+    scopes = set()
+    for value in gc.get_referents(*_suspended_in(task)):
+        scope = _bound_to(value) if type(value) is MethodType else value  # `async with` keeps its `__aexit__`
+        if issubclass(type(scope), asyncio.TaskGroup | asyncio.Timeout) and id(task) in map(id, vars(scope).values()):
+            scopes.add(scope)
+    return scopes
+
+
+def _owner_of(task: Any) -> TaskRef | None:
+    """Return the only task that waits for the task of this `TaskRef`."""
     # The simulator's event loop keeps track of every task, but does not wait for it.
-    callbacks = [callback for callback in _callbacks_of(task) if _bound_to(callback) is not task.get_loop()]
+    callbacks = [callback for callback in _callbacks_of(task()) if _bound_to(callback) is not task().get_loop()]
     if len(callbacks) != 1:
         return None
     [callback] = callbacks
     if isinstance(_bound_to(callback), asyncio.TaskGroup):
-        return _bound_to(callback)._parent_task
+        return weakref.ref(_bound_to(callback)._parent_task)
     name = getattr(getattr(callback, "func", callback), "__qualname__", "")
-    if name == "_release_waiter":  # `wait_for` in Python 3.11, which would also cancel the task at its timeout
-        return _only_waiter_of(callback.args[0])
-    if name.startswith("gather.") and not task._log_destroy_pending:  # cleared in the tasks that `gather` creates
-        return _owner_of_gathering(callback.__closure__[callback.__code__.co_freevars.index("outer")].cell_contents)
-    return None
+    if name == "_release_waiter":  # `wait_for` in Python 3.11
+        owner = _only_waiter_of(callback.args[0])
+    elif name.startswith("gather."):
+        owner = _owner_of_gathering(callback.__closure__[callback.__code__.co_freevars.index("outer")].cell_contents)
+    else:
+        owner = _only_waiter_of(task())
+    is_gathers_own = not task()._log_destroy_pending  # cleared in the tasks that `gather` creates
+    return weakref.ref(owner) if owner is not None and (is_gathers_own or _is_private(task, owner)) else None
+
+
+def _is_private(task: Any, owner: Any) -> bool:
+    """Return whether only the local variables of `owner`, and asyncio itself, refer to the task of this `TaskRef`."""
+    if any(type(reference) is not weakref.ref for reference in weakref.getweakrefs(task())):
+        return False  # it is in a `WeakValueDictionary`
+    suspended = _suspended_in(owner)
+    holders = [owner, *suspended, *_private_containers(suspended), getattr(owner._fut_waiter, "_children", None)]
+    holders += [task()._fut_waiter, getattr(task().get_loop(), "_tasks", None)]  # Python 3.14, and the simulator
+    known = list(map(id, gc.get_referents(*holders))).count(id(task())) + len(scopes_of(task()))
+    return sys.getrefcount(task()) <= known + 2  # the argument, and the callback that resumes the task
+
+
+def _private_containers(suspended: list[Any]) -> list[Any]:
+    """Return the collections and closure variables to which only these coroutines refer."""
+    values = [value for value in gc.get_referents(*suspended) if type(value) in (list, tuple, set, dict, CellType)]
+    counts = Counter(map(id, values))
+    indices = {id(values[index]): index for index in range(len(values))}.values()
+    # Each reference from a coroutine is repeated in `values`, and the argument adds one.
+    return [values[index] for index in indices if sys.getrefcount(values[index]) <= 2 * counts[id(values[index])] + 1]
 
 
 def _owner_of_gathering(future: Any) -> Any:
@@ -71,8 +132,14 @@ def _only_waiter_of(future: Any) -> Any:
     return tasks[0] if len(tasks) == 1 else None
 
 
+def _calls_in(task: Any, function: Any) -> list[Any]:
+    """Return the calls of this coroutine function in which a task is waiting."""
+    calls = [one for one in _suspended_in(task) if getattr(one, "cr_code", None) is function.__code__]
+    return [call for call in calls if call.cr_await is not None]
+
+
 def _suspended_in(task: asyncio.Task[Any]) -> list[Any]:
-    """Return the coroutines and generators that a waiting task consists of."""
+    """Return the coroutines, generators and iterators that a waiting task consists of."""
     found: list[Any] = [task.get_coro()]
     for suspended in found:
         inner = (other for other in gc.get_referents(suspended) if type(other).__name__ in _SUSPENDED_TYPES)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import sys
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -18,7 +19,8 @@ from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
-from palm.server.awaited_tasks import is_awaited_by, tasks_in_threads
+from palm.server.awaited_tasks import TaskRef, current_task, is_running, task_in_thread, tasks_up_to
+from palm.server.task_groups import has_group, let_groups_finish
 
 log = logging.getLogger("palm.server")
 
@@ -78,15 +80,15 @@ class StreamWait:
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
-        self._starter = self._reader = asyncio.current_task()
+        self._starter = self._reader = current_task()
         origin.on_read = self._note_reader
 
     def _note_reader(self) -> None:
-        self._reader = asyncio.current_task()
+        self._reader = current_task()
 
     def request_if_awaited(self, function: asyncio.Task[Any]) -> None:
         # In Python 3.11, `wait_for` reads each result in a task that then ends.
-        is_reading = self._reader is not None and not self._reader.done()
+        is_reading = self._reader is not None and is_running(self._reader())
         request_if_awaited(self._origin, self._reader if is_reading else self._starter, function)
 
 
@@ -105,13 +107,14 @@ def cancellable_of(server: object, work: Work) -> bool | None:
     return options_of(method).cancellable
 
 
-def request_if_awaited(origin: Origin, task: asyncio.Task[Any] | None, function: asyncio.Task[Any]) -> None:
+def request_if_awaited(origin: Origin, task: TaskRef | None, function: asyncio.Task[Any]) -> None:
     """Ask a coroutine's call to stop, unless it is shared or in the background. `task` is None in a thread."""
-    if task is None:
-        in_threads = tasks_in_threads(function.get_loop())
-        task = next((waiter for waiter, context in in_threads if context and context.get(ORIGIN) is origin), None)
-    if is_awaited_by(task, function):
-        origin.request_stop()
+    task = task or task_in_thread(function.get_loop(), lambda context: context.get(ORIGIN) is origin)
+    if task is None or not (waiters := tasks_up_to(function, task)):
+        return
+    if with_groups := [waiter for waiter in waiters if has_group(waiter())]:
+        origin.before_cancelled = partial(let_groups_finish, with_groups[-1], task)
+    origin.request_stop()
 
 
 def _is_on_functions_thread() -> bool:

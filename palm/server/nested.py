@@ -24,6 +24,8 @@ from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
+from palm.runtime.user_code.scope import complete
+from palm.server.awaited_tasks import current_task
 from palm.server.cancellation import (
     ORIGIN,
     BlockingWait,
@@ -118,6 +120,7 @@ def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
         result = client.call(route, payload, **options)
     except BaseException as error:  # re-raised
         end_call(error)
+        complete(_before_raising, ORIGIN.get(), error)
         raise
     finally:
         if end_wait is not None:
@@ -132,6 +135,7 @@ async def acall(server: object, route: RouteText, payload: Any, **options: Any) 
         result = await async_client(server).call(route, payload, **options)
     except BaseException as error:  # re-raised
         end_call(error)
+        await _before_raising(ORIGIN.get(), error)
         raise
     finally:
         if end_wait is not None:
@@ -155,7 +159,7 @@ def _start_stream(server: object, client: Any, route: RouteText, payload: Any, o
     results = client.stream(route, payload, **options)
     job = results._reader.job
     if (work := CURRENT.get()) is not None:
-        job.origin.on_error = partial(_note_cancellation, work, work.index)
+        job.origin.on_error = partial(_on_stream_error, work, work.index, job.origin)
 
     def on_change() -> None:
         if job.has_ended and end_wait is not None:
@@ -200,7 +204,7 @@ def _prepare_call(
     if work.awaits and asyncio._get_running_loop() is not None:
         if on_interrupt is not None:
             return work.begin_wait(StreamWait(origin).request_if_awaited, on_interrupt)
-        return work.begin_wait(partial(request_if_awaited, origin, asyncio.current_task()))
+        return work.begin_wait(partial(request_if_awaited, origin, current_task()))
     origin.watch = BlockingWait(server, work, invocation, work.index, is_later=False)
     if work.awaits and cancellable_of(server, work) is None:
         return work.begin_wait(partial(request_if_awaited, origin, None))
@@ -229,6 +233,16 @@ def _note_cancellation(work: Work, index: int, error: BaseException | None) -> N
     """Treat a `JobCancelled` as a request that the function has seen: it may catch it, and return a partial result."""
     if isinstance(error, JobCancelled) and work.invocation is not None:
         work.invocation.mark_seen(index)
+
+
+async def _on_stream_error(work: Work, index: int, origin: Origin, error: BaseException) -> None:
+    _note_cancellation(work, index, error)
+    await _before_raising(origin, error)
+
+
+async def _before_raising(origin: Origin | None, error: BaseException) -> None:
+    if isinstance(error, JobCancelled) and origin is not None and origin.before_cancelled is not None:
+        await origin.before_cancelled()
 
 
 def store(server: object) -> Store:

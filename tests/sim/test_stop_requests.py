@@ -3,7 +3,7 @@
 import asyncio
 import random
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -32,6 +32,9 @@ class Back(palm.RegisteredServer):
                 return "partial"
             time.sleep(0.1)
         return "whole"
+
+    def polls_lines(self, seconds: float) -> Iterator[str]:
+        yield Back.polls(self, seconds)
 
     @palm.function(process=True)
     def polls_in_child(self, seconds: float) -> str:
@@ -100,6 +103,35 @@ class Front(palm.RegisteredServer):
         else:
             self.kept = {"task": asyncio.create_task, "kept gather": asyncio.gather}[how](call)
             await self.kept
+
+    async def groups(self, how: str) -> None:
+        lock = asyncio.Lock()
+
+        async def polls():
+            try:
+                if how == "stream":
+                    return [line async for line in self.aremote(Back.polls_lines, server="back")(3)]
+                if how == "to_thread":
+                    return await asyncio.to_thread(self.call, "back.polls", 3)
+                if how == "wait_for":
+                    return await asyncio.wait_for(self.acall("back.polls", 3), 30)
+                async with lock if how == "lock" else asyncio.Lock():
+                    return await self.acall("back.polls", 3)
+            finally:
+                await asyncio.sleep(0.1)
+                EVENTS.append("clean-up")
+
+        async def transfer():
+            await self.acall("leaf.steps", ("debit", 2))
+            async with lock:
+                await self.acall("leaf.steps", ("credit", 1))
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for work in (polls, transfer, polls)[: 2 if how == "lock" else 3]:
+                    group.create_task(work())
+        except* JobCancelled:
+            EVENTS.append("JobCancelled")
 
     async def queues(self, route: str) -> None:
         await asyncio.gather(self.calls("back.sleeps"), self.calls(route))
@@ -199,8 +231,19 @@ def test_result_is_delivered_if_the_function_never_looks(route: str, caplog) -> 
 
 @pytest.mark.parametrize("how", ["gather", "wait_for", "group", "to_thread", "task", "kept gather", "gather of a task"])
 def test_request_reaches_only_calls_that_nobody_else_can_wait_for(how: str) -> None:
-    is_private = how in ("gather", "wait_for", "group", "to_thread")
+    is_private = how in ("gather", "wait_for", "group", "to_thread", "gather of a task")
     assert leave("waits", how, then_s=3) == ["JobCancelled" if is_private else "whole"]
+
+
+@pytest.mark.parametrize("how", ["call", "stream", "to_thread", "wait_for"])
+def test_stopped_call_lets_the_rest_of_its_task_group_finish(how: str) -> None:
+    assert leave("groups", how, then_s=3) == ["debit", "credit", "clean-up", "clean-up", "JobCancelled"]
+
+
+@pytest.mark.long
+def test_task_group_that_needs_the_stopped_task_is_cancelled_after_a_minute(caplog) -> None:
+    assert leave("groups", "lock", then_s=61)[:2] == ["debit", "clean-up"] and EVENTS[-1] == "JobCancelled"
+    assert "have not finished in 60 s" in caplog.text
 
 
 @pytest.mark.parametrize(("route", "outcome"), [("back.sleeps", "whole"), ("back.polls", "JobCancelled")])

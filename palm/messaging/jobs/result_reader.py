@@ -63,7 +63,7 @@ class ResultReader:
                 self.bar.step(None)  # the last messages may have had no result
             self.bar.stop()  # free the terminal line for the traceback
         if error is not None and self.job.origin is not None and self.job.origin.on_error is not None:
-            self.job.origin.on_error(error)
+            await self.job.origin.on_error(error)
         scope = self.job.take_scope()
         return None if scope is None else await scope.leave(error)
 

@@ -1,0 +1,71 @@
+"""Delays the `JobCancelled` of a nested call that was asked to stop, if it is raised inside an `asyncio.TaskGroup`.
+
+At its first exception, a group cancels its other tasks and its own body. They have not agreed to stop, and may be
+between two effects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from palm.messaging.origin import CANCELLATION_POLL_S
+from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, scopes_of
+
+log = logging.getLogger("palm.server")
+
+MAX_DELAY_S = 60
+"""The other tasks may need the delayed one, as when it holds a semaphore. This is the default timeout of a call."""
+
+_DELAYED: WeakKeyDictionary[Any, tuple[set[Any], asyncio.Lock]] = WeakKeyDictionary()
+"""By the task with the outermost group: the tasks whose exception is delayed, and the lock that they take in turn."""
+
+
+def has_group(task: Any) -> bool:
+    return bool(_groups_of(task))
+
+
+async def let_groups_finish(outermost: TaskRef, task: TaskRef) -> None:
+    """Wait until the work under the task `outermost` has ended, except for that of the calling task.
+
+    In a thread, this blocks instead, and `task` is the one that waits for the thread.
+    """
+    parent, is_on_loop = outermost(), asyncio._get_running_loop() is not None
+    if parent is None or parent.done():
+        return
+    if is_on_loop:  # the groups of a task are visible only while it waits
+        await asyncio.create_task(_wait_for_turn(parent, asyncio.current_task()))
+    else:
+        asyncio.run_coroutine_threadsafe(_wait_for_turn(parent, task()), parent.get_loop()).result()
+
+
+async def _wait_for_turn(parent: Any, task: Any) -> None:
+    delayed, turn = _DELAYED.setdefault(parent, (set(), asyncio.Lock()))
+    delayed.add(task)
+    try:
+        async with asyncio.timeout(MAX_DELAY_S), turn:
+            # The previous exception must reach its group first, or it would cancel this task's clean-up.
+            await asyncio.sleep(CANCELLATION_POLL_S)
+            while not _waits_only_for(parent, delayed):
+                await asyncio.sleep(CANCELLATION_POLL_S)
+    except TimeoutError:
+        log.warning("raising JobCancelled in a TaskGroup whose other tasks have not finished in %d s", MAX_DELAY_S)
+    finally:
+        delayed.discard(task)
+
+
+def _waits_only_for(task: Any, delayed: set[Any]) -> bool:
+    if not is_running(task):
+        return True
+    groups = _groups_of(task)
+    awaited = [] if task in delayed else awaited_by(task)
+    is_waiting = task in delayed or bool(awaited) or any(group._exiting for group in groups)
+    members = [member for group in groups for member in group._tasks]
+    return is_waiting and all(_waits_only_for(other, delayed) for other in awaited + members)
+
+
+def _groups_of(task: Any) -> list[Any]:
+    """Return the groups that this task has entered, and whose tasks have not all finished."""
+    return [scope for scope in scopes_of(task) if getattr(scope, "_tasks", None)]
