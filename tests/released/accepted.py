@@ -29,12 +29,21 @@ FINISHES_WORK = Difference(
 )
 POLLING_STOPS = Difference(
     "a nested function that polls stops",
-    "0.4.0 told a nested function that its result was needed after the caller had left.",
+    "0.4.0 told a nested function that its result was needed after the caller had left. So did 0.5.0 if an "
+    "asynchronous batch function with middleware had made the call.",
     (  # only their stand-ins for a child process have changed, which is now told the kind of notice
         f"{_NESTED}::test_call_that_shares_its_process_is_not_interrupted_while_it_cleans_up",
         "tests/runtime/test_children.py::test_child_is_killed_a_second_after_its_call_is_abandoned[None-True-1.0]",
         "tests/runtime/test_children.py::test_child_that_finishes_while_being_killed_gets_no_more_work",
     ),
+)
+REDUCER_CAN_POLL = Difference(
+    "a reduce function that polls sees its cancellation",
+    "0.4.0 told a reduce function that its result was needed after its job had been cancelled.",
+)
+BATCH_SERVES_ALL = Difference(
+    "a batch continues while any of its callers waits",
+    "0.4.0, and 0.5.0 under middleware, let the caller of a batch's first message cancel the work of the others.",
 )
 TIMEOUT_IS_NO_DEADLINE = Difference(
     "a timeout acts like a cancellation",
@@ -89,6 +98,8 @@ NEIGHBOUR_DECIDES_NO_FATE = Difference(
 ACCEPTED = (
     FINISHES_WORK,
     POLLING_STOPS,
+    REDUCER_CAN_POLL,
+    BATCH_SERVES_ALL,
     TIMEOUT_IS_NO_DEADLINE,
     CHILD_CLEANS_UP,
     IDLE_GENERATOR_ENDS,

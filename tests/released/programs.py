@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import palm
@@ -23,15 +24,17 @@ from palm.gateway.problems import status_of
 from palm.testing import simulate
 
 EFFECTS: list[str] = []
+HOLD = b"hold"
+"""A payload that keeps a batch function busy, so that the next two messages share a batch."""
 
 OPTIONS = {
     "threaded": {"concurrency": 4},
     "retried": {"retries": 1},
     "child": {"process": True},
     "child generator": {"process": True},
-    "batch": {"batch": 1},
+    "batch": {"batch": 2},
     "async limited": {"concurrency": 4},
-    "async batch": {"batch": 1},
+    "async batch": {"batch": 2},
 }
 
 
@@ -99,6 +102,13 @@ def blocking_step(server, step, callee, label):
     elif step == "background":
         threading.Thread(target=contextvars.copy_context().run, args=(quietly, call)).start()
         time.sleep(1)
+    elif step == "pool":
+        with ThreadPoolExecutor() as pool:
+            pool.submit(contextvars.copy_context().run, call).result()
+    elif step == "store":
+        time.sleep(1)
+        server.store.put(label, b"")
+        EFFECTS.append(f"{label} stored")
     elif step == "raise":
         raise ValueError(label)
     else:
@@ -115,6 +125,10 @@ async def async_step(server, step, callee, label):
     async def call(label=label):
         EFFECTS.append(f"{label} got {await server.acall(route_to(callee), label, returns=str)}")
 
+    async def transfer():
+        for effect in ("debit", "credit"):
+            await server.acall("back.awaiting", f"{label}b {effect}")
+
     if step == "call":
         await call()
     elif step == "stream":
@@ -125,17 +139,34 @@ async def async_step(server, step, callee, label):
     elif step == "group":
         async with asyncio.TaskGroup() as group:
             group.create_task(call())
+    elif step == "group with sibling":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(call())
+            group.create_task(transfer())
+    elif step == "group with body":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(call())
+            await transfer()
+    elif step == "task":
+        await asyncio.create_task(call())
+    elif step == "tasks":
+        tasks = [asyncio.create_task(call(f"{label}{letter}")) for letter in "ab"]
+        await asyncio.gather(*tasks)
     elif step == "wait_for":
         await asyncio.wait_for(call(), 40)
     elif step == "to_thread":
         await asyncio.to_thread(blocking_step, server, "call", callee, label)
     elif step == "shield":
         await asyncio.shield(call())
-    elif step in ("shared", "shared gather"):
+    elif step in ("shared", "shared gather", "shared wait_for"):
         name = f"shared{label[label.index(' ') :]}"
         if name not in server.kept:
-            server.kept[name] = (asyncio.create_task if step == "shared" else asyncio.gather)(call(name))
-        await server.kept[name]
+            server.kept[name] = (asyncio.gather if step == "shared gather" else asyncio.create_task)(call(name))
+        await (asyncio.wait_for(server.kept[name], 40) if step == "shared wait_for" else server.kept[name])
+    elif step == "store":
+        await asyncio.sleep(1)
+        await server.astore.put(label, b"")
+        EFFECTS.append(f"{label} stored")
     elif step == "background":
         server.kept[label] = asyncio.create_task(call())
         await asyncio.sleep(1)
@@ -181,10 +212,16 @@ def function_of(program):
         return b"%d" % len([item async for item in async_generator(self, who)])
 
     def batch(self, callers):
-        return [plain(self, callers[0])]
+        if callers == [HOLD]:
+            time.sleep(0.2)
+            return callers
+        return [plain(self, b"+".join(callers))] * len(callers)
 
     async def async_batch(self, callers):
-        return [await awaiting(self, callers[0])]
+        if callers == [HOLD]:
+            await asyncio.sleep(0.2)
+            return callers
+        return [await awaiting(self, b"+".join(callers))] * len(callers)
 
     special = {"generator": generator, "child generator": generator, "async generator": async_generator}
     special |= {"batch": batch, "async batch": async_batch}
@@ -204,6 +241,9 @@ def front_of(program):
     async def async_update(self, state, who):
         return who, await function(self, who)
 
+    def around(self, call):
+        yield
+
     members = {"work": function}
     if kind is palm.ScatterGatherServer:
         members |= {"scatter": lambda self, who: iter([who]), "gather": lambda self, parts: parts[0]}
@@ -215,7 +255,11 @@ def front_of(program):
     elif kind is palm.KeyedServer:
         members = {"work": async_update if program["form"].startswith("async") else update}
         members["key"] = lambda self, who: who
+    if program["has_middleware"]:
+        members["around"] = palm.middleware(around)
     options = dict(OPTIONS.get(program["form"], {}))
+    if program["has_partner"]:
+        options["concurrency"] = 1
     if "cancellable" in inspect.signature(palm.function).parameters:
         options["cancellable"] = program["cancellable"]
     members["work"] = palm.function(**options)(members["work"])
@@ -249,7 +293,7 @@ async def send(client, program, who, leaving=""):
 
 
 def run_calls(program):
-    """Run a function for a caller that may leave, and for others that stay."""
+    """Run a function for a caller that may leave, and for others that stay. A partner shares the first one's batch."""
     leaving, outcomes = program["leaving"], {}
 
     async def others():
@@ -258,8 +302,12 @@ def run_calls(program):
             outcomes[who] = await send(staying, program, who.encode())
 
     async def main():
+        if program["has_partner"]:
+            holder = asyncio.create_task(client.call("front.work", HOLD))
+            await asyncio.sleep(0.1)
         bystanders = asyncio.create_task(others() if program["has_others"] else asyncio.sleep(0))
         first = asyncio.create_task(send(client, program, b"first", leaving))
+        partner = asyncio.create_task(send(client, program, b"partner")) if program["has_partner"] else None
         if leaving in ("cancel", "die"):
             await asyncio.sleep(program["leave_s"])
             if leaving == "die":
@@ -269,6 +317,9 @@ def run_calls(program):
             outcomes["first"] = await first
         del first  # dropping a job's iterator cancels the job
         await bystanders
+        if partner is not None:
+            outcomes["partner"] = await partner
+            await holder
         count = -1
         while count != len(EFFECTS):
             count = len(EFFECTS)

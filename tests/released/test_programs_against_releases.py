@@ -24,7 +24,7 @@ from tests.support.rare_states import reach
 
 OLDER, NEWER = "b3be1ae2", "c0e285a0"
 SEEDS = range(20 if ALL else 1)
-CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (24, 12)
+CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (16, 12)
 
 BLOCKING_FORMS = ["plain", "threaded", "retried", "child", "batch", "generator", "child generator"]
 ASYNC_FORMS = ["async", "async limited", "async batch", "async generator"]
@@ -38,10 +38,14 @@ FORMS = {
     "KeyedServer": ["plain", "async"],
     "WindowedServer": ["plain"],
 }
-AWAITED_STEPS = ["call", "gather", "group", "wait_for", "to_thread"]
+FOLDING_KINDS = ("ReduceServer", "KeyedServer", "WindowedServer")
+"""These take only jobs, and no middleware."""
+GROUP_STEPS = ["group", "group with sibling", "group with body"]
+AWAITED_STEPS = ["call", "gather", "wait_for", "to_thread", "task", "tasks", *GROUP_STEPS]
 """The steps in which the function itself waits for a nested call."""
-BLOCKING_STEPS = ["call", "call", "call", "write", "poll", "stream", "background"]
-ASYNC_STEPS = [*BLOCKING_STEPS, *AWAITED_STEPS, "shield", "shared", "shared", "shared gather", "idle"]
+COMMON_STEPS = ["call", "call", "call", "write", "store", "poll", "stream", "background"]
+BLOCKING_STEPS = [*COMMON_STEPS, "pool"]
+ASYNC_STEPS = [*COMMON_STEPS, *AWAITED_STEPS, "shield", "shared", "shared", "shared gather", "shared wait_for", "idle"]
 CALLEES = ["plain", "awaiting", "child", "plain_deeper"]
 POLLING_CALLEES = ["polling", "polling_child", "polling_deeper", "polling_later"]
 
@@ -57,7 +61,10 @@ TRANSFER = {
     "leaving": "cancel",
     "leave_s": 0.45,
     "has_others": False,
+    "has_partner": False,
+    "has_middleware": False,
 }
+BATCH = TRANSFER | {"form": "batch", "has_middleware": True}
 RARE_CALLS = [
     TRANSFER,
     TRANSFER | {"form": "async", "body": [["shared", "polling"]], "has_others": True},
@@ -65,6 +72,10 @@ RARE_CALLS = [
     TRANSFER | {"form": "async", "body": [["gather", "plain"]], "cancellable": True},
     TRANSFER | {"form": "async generator", "request": "stream", "body": [["idle", ""]]},
     TRANSFER | {"form": "child", "finally": [["write", ""]]},
+    TRANSFER | {"kind": "ReduceServer", "request": "job", "finally": [["poll", ""]]},
+    BATCH | {"form": "async batch", "body": [["task", "polling"]]},
+    BATCH | {"body": [["call", "polling"], ["poll", ""]], "has_partner": True},
+    TRANSFER | {"form": "async", "body": [["group with sibling", "polling"]]},
 ]
 REDUCTION = {"kind": "ReduceServer", "form": "child", "checked_in": "work", "is_split": False, "at_most_once": False}
 RARE_JOBS = [REDUCTION | {"payloads": ["1", "2", "3", "4", "5", bad]} for bad in ("-2", "-1")]
@@ -84,10 +95,14 @@ def generate_calls(rng: random.Random) -> dict:
         body.append(["raise", ""])
     request = rng.choice(["stream" if "generator" in form else "call"] * 2 + ["job"])
     leavings = ["cancel"] * 3 + ["die", "deadline", "stay"]
-    if kind in ("ReduceServer", "KeyedServer", "WindowedServer"):
+    if kind in FOLDING_KINDS:
         request, leavings = "job", ["cancel", "cancel", "die", "stay"]
     if request == "call":
         leavings += ["timeout"] * 3
+    leaving = rng.choice(leavings)
+    can_share_batch = "batch" in form and kind == "RegisteredServer" and request == "call" and leaving != "die"
+    has_partner = can_share_batch and rng.random() < 0.6
+    has_others = any(step.startswith("shared") for step, _ in body + clean_up) or rng.random() < 0.1
     return {
         "kind": kind,
         "form": form,
@@ -96,9 +111,11 @@ def generate_calls(rng: random.Random) -> dict:
         "finally": clean_up,
         "back_kind": rng.choice(["RegisteredServer"] * 3 + ["ButterflyServer"]),
         "request": request,
-        "leaving": rng.choice(leavings),
+        "leaving": leaving,
         "leave_s": rng.randrange(min(6, len(body + clean_up) + 1)) + 0.45,
-        "has_others": any(step.startswith("shared") for step, _ in body + clean_up) or rng.random() < 0.1,
+        "has_others": has_others,
+        "has_partner": has_partner,
+        "has_middleware": kind not in FOLDING_KINDS and rng.random() < (0.6 if "batch" in form else 0.2),
     }
 
 
@@ -134,18 +151,36 @@ def run(tree: Path, programs: list[dict]) -> list[dict]:
     return list(map(json.loads, lines))
 
 
+def reference_for(program: dict) -> tuple[dict, Difference] | None:
+    """If the releases may be wrong about this program, return one that shows what they should have done, and why."""
+    if "body" not in program:
+        return None
+    reference, difference = program, None
+    if program["form"] == "async batch" and program["has_middleware"]:
+        reference, difference = program | {"has_middleware": False}, accepted.POLLING_STOPS
+    if program["has_partner"]:
+        return reference | {"leaving": "stay"}, accepted.BATCH_SERVES_ALL
+    if program["leaving"] == "timeout":
+        return reference | {"leaving": "cancel"}, accepted.TIMEOUT_IS_NO_DEADLINE
+    has_poll = any(step == "poll" for step, _ in program["body"] + program["finally"])
+    if (program["kind"], program["form"]) == ("ReduceServer", "plain") and has_poll:
+        return reference | {"kind": "RegisteredServer"}, accepted.REDUCER_CAN_POLL
+    return difference and (reference, difference)
+
+
 def compare(programs: list[dict], run_folder: Path, judge) -> None:
-    # A timeout must have the effects of a cancellation at the same time.
-    references = [program | {"leaving": "cancel"} for program in programs if program.get("leaving") == "timeout"]
+    references = [reference[0] for reference in map(reference_for, programs) if reference]
     older, newer = (run(tree_of(release, run_folder), programs + references) for release in (OLDER, NEWER))
-    cancelled = zip(older[len(programs) :], newer[len(programs) :], strict=True)
+    corrected = zip(older[len(programs) :], newer[len(programs) :], strict=True)
     failures = []
     for program, old, new, now in zip(programs, older, newer, run(ROOT, programs), strict=False):
-        if program.get("leaving") == "timeout":
-            timed_out, (old, new) = old, next(cancelled)
-            old["outcomes"]["first"] = new["outcomes"]["first"] = timed_out["outcomes"]["first"]
-            if timed_out != old:
-                reach(accepted.TIMEOUT_IS_NO_DEADLINE.name)
+        if reference := reference_for(program):
+            released, (old, new) = old, next(corrected)
+            for outcomes in (old["outcomes"], new["outcomes"]):  # only the first caller's own outcome is as released
+                outcomes.pop("first", None)
+                outcomes |= {who: outcome for who, outcome in released["outcomes"].items() if who == "first"}
+            if released != old:
+                reach(reference[1].name)
         if old == new == now:
             continue
         if program.get("cancellable") and now == new:
@@ -159,8 +194,21 @@ def compare(programs: list[dict], run_folder: Path, judge) -> None:
 
 def steps_with(effects: set[str], ending: str, program: dict) -> list[str]:
     """Return the steps that had an effect with this ending. An effect reads like "first body2 stopped"."""
-    places = [effect.split()[1].rstrip("ab") for effect in effects if effect.endswith(ending)]
-    return [program[place[:-1]][int(place[-1])][0] for place in places]
+    places = [place_of(effect) for effect in effects if effect.endswith(ending)]
+    return [program[part][index][0] for part, index in places]
+
+
+def place_of(effect: str) -> tuple[str, int]:
+    place = effect.split()[1].rstrip("ab")
+    return place[:-1], int(place[-1])
+
+
+def is_skipped_by(stop: str, effect: str) -> bool:
+    """Return whether the `JobCancelled` of a call that has stopped explains why this effect is missing."""
+    (part, index), (stop_part, stop_index) = place_of(effect), place_of(stop)
+    if index == stop_index:  # other tasks of the same step must finish
+        return part == stop_part and effect.split()[:2] == stop.split()[:2]
+    return part == stop_part and index > stop_index
 
 
 def judge_calls(program: dict, old: dict, new: dict, now: dict) -> Difference | None:
@@ -183,7 +231,9 @@ def judge_calls(program: dict, old: dict, new: dict, now: dict) -> Difference | 
         is_awaited = set(steps_with(stopped, "stopped", program)) <= set(AWAITED_STEPS)
         if program["cancellable"] is False or not is_awaited:
             return None
-        return accepted.POLLING_STOPS if finished(since) <= effects else None
+        is_explained = all(any(is_skipped_by(stop, lost) for stop in stopped) for lost in before - effects)
+        may_be_cut_off = "child" in program["form"] or program["form"] == "async generator"
+        return accepted.POLLING_STOPS if finished(since) <= effects and (is_explained or may_be_cut_off) else None
     if "child" in program["form"]:
         return accepted.CHILD_CLEANS_UP if finished(before) <= effects else None
     if program["form"] == "async generator" and finished(since) <= effects:
@@ -211,6 +261,8 @@ def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | No
     accepted.TIMEOUT_IS_NO_DEADLINE.name,
     accepted.CHILD_CLEANS_UP.name,
     accepted.IDLE_GENERATOR_ENDS.name,
+    accepted.REDUCER_CAN_POLL.name,
+    accepted.BATCH_SERVES_ALL.name,
 )
 @pytest.mark.parametrize("seed", SEEDS)
 def test_functions_whose_callers_leave_behave_as_released(seed: int, run_folder: Path) -> None:
