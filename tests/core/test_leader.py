@@ -25,7 +25,7 @@ def leading(*, expects_worker: bool = False, deaths: tuple[Death, ...] = ()) -> 
     lead = LeaderState(ME, 5, 4, BEGIN, expects_worker=expects_worker)
     batch = batch_of(0)
     batch.deaths = deaths
-    lead.enqueue(Invoke(0, batch, None))
+    lead.enqueue(Invoke(0, batch, None), 0)
     return lead
 
 
@@ -89,7 +89,7 @@ def test_recently_responsive_worker_leaves_no_suspects() -> None:
 def test_messages_of_a_worker_that_cannot_run_functions_are_reassigned(others: list[Peer]) -> None:
     """They go to the leader if there is no other worker. At-most-once messages stay."""
     lead = leading()
-    lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
+    lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None), 0)
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     assert assigned_workers(lead, BEGIN) == [WORKER, WORKER]
     for other in others:
@@ -97,7 +97,7 @@ def test_messages_of_a_worker_that_cannot_run_functions_are_reassigned(others: l
     lead.on_pull(WORKER, Pull(5, 0, unable=True), BEGIN)
     assert assigned_workers(lead, BEGIN) == (others or [ME])
     assert lead.dispatch.workers[WORKER].unfinished == 1 and lead.role == ("leader" if others else "alone")
-    lead.enqueue(Invoke(2, batch_of(2), None))
+    lead.enqueue(Invoke(2, batch_of(2), None), 0)
     assert assigned_workers(lead, BEGIN) == (others or [ME])
 
 
@@ -107,7 +107,7 @@ def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() ->
     lead.on_pull(WORKER, Pull(5, 1), BEGIN)
     lead.set_own_credit(8)
     for sequence in (1, 2):
-        lead.enqueue(Invoke(sequence, batch_of(sequence), None))
+        lead.enqueue(Invoke(sequence, batch_of(sequence), None), 0)
     assert assigned_workers(lead, BEGIN) == [WORKER]
 
 
@@ -132,7 +132,7 @@ def test_lone_leader_is_unaffected_by_the_loss_of_a_non_worker() -> None:
 def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
     """The client is told that it may have run."""
     lead = leading()
-    lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
+    lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None), 0)
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     assigned_workers(lead, BEGIN)
     [ended], _ = lead.remove_worker(WORKER, BEGIN, died=True)

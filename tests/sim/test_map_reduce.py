@@ -9,6 +9,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from itertools import pairwise
 from random import Random
 from typing import Any, NamedTuple
 
@@ -382,6 +383,45 @@ def test_jobs_that_share_the_workers_each_get_long_spans(spans):
     assert len(spans) < 20
 
 
+def test_long_job_gets_one_table_for_each_worker(spans):
+    """The first job measures the messages and has a span recalled, which must not shorten the spans of the second."""
+    with simulate(Sleeper, name="sleeper", instances=3) as sim:
+        client = sim.client()
+        list(client.map([b"fast"] * 50 + [b"medium"] * 20, "sleeper.add"))
+        spans.clear()
+        assert dict(client.map([b"medium"] * 200, "sleeper.add", returns=tuple[bytes, int])) == {b"medium": 200}
+    assert spans == [100, 100]
+
+
+def test_long_spans_give_way_to_another_job():
+    with simulate(Sleeper, name="sleeper", instances=3) as sim:
+        long_job = sim.client().map([b"slow"] * 40, "sleeper.add", returns=tuple[bytes, int])
+        sim.run(2)
+        began = sim.now
+        assert dict(sim.client().map([b"fast"], "sleeper.add", returns=tuple[bytes, int])) == {b"fast": 1}
+        assert sim.now - began < 4
+        assert dict(long_job) == {b"slow": 40}
+
+
+def test_groups_do_not_wait_for_long_spans():
+    with simulate(type("Groups", (Sleeper,), {"every": 4}), name="groups", instances=3) as sim:
+        began = sim.now
+        times = [sim.now - began for _ in sim.client().map([b"slow"] * 40, "groups.add")]
+    assert len(times) == 10 and max(later - earlier for earlier, later in pairwise([0, *times])) < 6
+
+
+def test_waiting_for_a_longer_span_lets_no_message_expire():
+    def trickle():
+        for _ in range(300):
+            time.sleep(0.002)
+            yield b"a"
+
+    with simulate(Words, name="words", instances=3) as sim:
+        client = sim.client()
+        job = client.job(trickle(), "words.add", returns=tuple[bytes, int], deadline=0.2)
+        assert dict(client.submit(job)) == {b"a": 300}
+
+
 def test_client_merges_large_tables_early():
     reduction = Reduction(0, merges_by_size=True)
     rounds = []
@@ -410,7 +450,7 @@ def test_worker_never_merges_many_tables_whole(monkeypatch):
 
 class Sleeper(Words):
     def map(self, text: bytes) -> ItemsView[bytes, int]:
-        time.sleep(1 if text == b"slow" else 0.001)
+        time.sleep({b"fast": 0.001, b"medium": 0.1, b"slow": 1}[text])
         return super().map(text)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Collection, Mapping, NamedTuple
 
+from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Header, Peer, TaskKind
 from palm.core.parallel.span_planner import SpanPlanner
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable
@@ -48,7 +49,7 @@ class Assigner:
     is not listed in `slots`, only the worker's overall capacity and flow control limit how many of its messages a
     worker gets. `is_concurrent` is true if a worker's functions run concurrently and may wait for one another. When
     functions run concurrently, the worker's capacity limit applies to each function separately rather than to all
-    functions together. With `maps`, the server is a map-reduce, and only idle workers get messages.
+    functions together. With `max_span_ns`, the server is a map-reduce, and only idle workers get messages.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class Assigner:
         slots: Mapping[str, int],
         *,
         is_concurrent: bool,
-        maps: bool,
+        max_span_ns: int,
     ) -> None:
         self.balancer = Balancer(
             lambda header: [self._window(worker, header) for worker in workers.values() if not worker.paused]
@@ -67,10 +68,12 @@ class Assigner:
         """The worker that most recently ran a step of a scatter-gather call. A step either splits the call into parts
         or processes one of the parts. The leader prefers to give the call's next step to the same worker.
         """
+        self.planner = SpanPlanner(table.queue, workers.values(), max_span_ns) if max_span_ns else None
+        self.next_span_at: int | None = None
+        """When to call `assign` again, because it has left messages waiting for a longer span."""
         self._table = table
         self._workers = workers
-        self._planner = SpanPlanner() if maps else None
-        self._slots = {} if maps else slots  # the planner limits the workers' messages instead
+        self._slots = {} if self.planner else slots  # the planner limits the workers' messages instead
         self._is_concurrent = is_concurrent
 
     def assign(self, now: int) -> Assignments:
@@ -91,7 +94,12 @@ class Assigner:
         open_workers = [worker for peer, worker in workers.items() if peer not in reserved]
         shares = {flow: -(-count // max(1, len(workers))) for flow, count in queue.counts.items()}
         full_flows: set[int] = set()
+        self.next_span_at = None
         while open_workers and (head := self._next_unit(full_flows)) is not None:
+            if self.planner is not None and (ready_at := self.planner.ready_at(head)) > now:
+                self.next_span_at = min(ready_at, self.next_span_at or ready_at)
+                full_flows.add(head.flow)
+                continue
             windows = [self._window(worker, head.header) for worker in open_workers]
             if head.header.task in CONTINUATIONS and head.header.is_call and head.avoid is None:
                 preferred = (window for window in windows if window.destination.peer == self.preferred_worker)
@@ -99,7 +107,8 @@ class Assigner:
                     window for window in preferred if window.free_slots(now) and not window.health.failures
                 ] or windows
                 self.preferred_worker = None
-            for window in windows if self._planner else ():
+            for window in windows if self.planner else ():
+                window.limit = MAX_IN_FLIGHT  # recalled messages count as rejected, which must not shorten later spans
                 if window.in_flight:
                     window.ceiling = 0
             chosen = self.balancer.choose(head.header, windows, now, head.avoid)
@@ -108,8 +117,8 @@ class Assigner:
                 continue
             suspects.must_yield = False
             (window, room), share = chosen, shares[head.flow]
-            if self._planner is not None:
-                self._assign_span(self._planner, head, room, window.destination.peer, result, now)
+            if self.planner is not None:
+                self._assign_span(self.planner, head, room, window.destination.peer, result, now)
                 continue
             if share >= LARGE_SHARE and window.slots:
                 share = max(share, window.limit // 4)
@@ -142,9 +151,8 @@ class Assigner:
         self, planner: SpanPlanner, head: WorkUnit, room: int, peer: Peer, result: Assignments, now: int
     ) -> None:
         """Assign a span of at most `room` messages to a worker, from `head` and the next units of the same job."""
-        queue, active = self._table.queue, [worker for worker in self._workers.values() if worker.is_active]
-        queued = sum(unit.unfinished for unit in queue.units_of(head.header))
-        count = min(room, planner.start_span(self._workers[peer], active, head, queued, now))
+        queue = self._table.queue
+        count = min(room, planner.start_span(self._workers[peer], head, now))
         while count > 0 and (units := queue.units_of(head.header)):
             count -= self._assign_from(queue, units[0], count, peer, result, now)
 

@@ -43,13 +43,16 @@ class Dispatch:
     """
 
     def __init__(
-        self, slots: Mapping[str, int] | None = None, *, is_concurrent: bool = False, maps: bool = False
+        self, slots: Mapping[str, int] | None = None, *, is_concurrent: bool = False, max_span_ns: int = 0
     ) -> None:
         self.workers: dict[Peer, Worker] = {}
         """Every worker that has asked for work, including the leader itself."""
         self.table = UnitTable()
-        self._assigner = Assigner(self.table, self.workers, slots or {}, is_concurrent=is_concurrent, maps=maps)
+        self._assigner = Assigner(
+            self.table, self.workers, slots or {}, is_concurrent=is_concurrent, max_span_ns=max_span_ns
+        )
         self.balancer = self._assigner.balancer
+        self.planner = self._assigner.planner
 
     @property
     def queued(self) -> int:
@@ -64,7 +67,9 @@ class Dispatch:
     @property
     def deadline(self) -> int | None:
         """The time at which `balancer.review()` and `assign()` must next be called, or None if no timer is needed."""
-        return earliest((self.balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None))
+        retry_at = self.table.delayed[0][0] if self.table.delayed else None
+        span_at = self._assigner.next_span_at if self.queued else None
+        return earliest((self.balancer.deadline, retry_at, span_at))
 
     @property
     def has_at_most_once(self) -> bool:

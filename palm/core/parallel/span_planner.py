@@ -1,8 +1,11 @@
 """Decides how many consecutive messages a map-reduce's leader gives to a worker at once.
 
 A worker sends one table for each span of consecutive messages, and the cost of a table depends on its keys rather than
-on its messages. Spans should therefore be long. Messages wait at the leader until a worker is idle, and that worker
-gets its share of all the work that remains.
+on its messages. Spans should therefore be long. Messages wait at the leader until a worker is idle and the client has
+paused. That worker then gets its share of all the work that remains.
+
+A worker reports nothing and does nothing else during a span. If that holds up another job or leaves another worker
+idle, the leader recalls the messages that have not started, which ends the span.
 """
 
 from __future__ import annotations
@@ -10,59 +13,101 @@ from __future__ import annotations
 from collections.abc import Collection
 from math import ceil
 
-from palm.core.message import Peer
-from palm.core.parallel.work_queue import WorkUnit
+from palm.core.message import PayloadForm, Peer
+from palm.core.parallel.work_queue import Backlog, WorkUnit
 from palm.core.parallel.worker_state import AssignedSpan, Worker
 
-SPAN_NS = 3_000_000_000
-"""The longest time that a span should take. Other jobs wait for it, and a client asks for its messages after 5 s."""
+LONG_SPAN_NS = 15_000_000_000
+"""The longest time that a span should take. A crash wastes up to this much work."""
 
-MIN_OVERDUE_NS = 500_000_000
+SHORT_SPAN_NS = 3_000_000_000
+"""The limit instead of `LONG_SPAN_NS` if something waits for the span: another job, or the caller for a group."""
+
+MIN_RECALL_NS = 500_000_000
 """No span is recalled before it has run for this long, because a busy machine causes shorter delays."""
+
+IDLE_SHARE = 0.2
+"""A span is recalled once a worker has been idle for this share of it. The recall costs at least one more table."""
+
+PAUSE_NS = 5_000_000
+"""A client that has sent nothing for this long has probably filled its window, or has no more input."""
+
+ARRIVAL_SHARE = 0.05
+"""The longest wait for a client to pause, as a share of the limit on a span."""
 
 
 class SpanPlanner:
-    """Measures how long messages take, and sizes the spans so that all workers finish at about the same time."""
+    """Measures how long messages take, and sizes the spans so that all workers finish at about the same time.
 
-    def __init__(self) -> None:
+    `queue` and `workers` are the leader's. Spans are planned to take at most `max_span_ns`.
+    """
+
+    def __init__(self, queue: Backlog, workers: Collection[Worker], max_span_ns: int) -> None:
+        self._queue = queue
+        self._workers = workers
+        self._max_span_ns = max_span_ns
         self._message_ns: dict[tuple[int, int], float] = {}
         """The recent time for one message, by flow and payload form. Requests to merge tables have their own form."""
 
-    def start_span(self, worker: Worker, workers: Collection[Worker], head: WorkUnit, queued: int, now: int) -> int:
-        """Return how many of the `queued` messages of a job, starting with `head`, to give to an idle worker."""
-        flow, form = head.flow, head.header.form
-        running = sum(self._remaining(other, flow, now) for other in workers)
-        count, message_ns = 1, self._message_ns.get((flow, form), SPAN_NS)
-        span_ns = SPAN_NS if head.expires is None else min(SPAN_NS, (head.expires - now) // 4)
-        if message_ns < span_ns:
-            count = min(queued, ceil((queued + running) / len(workers)), int(span_ns / message_ns))
-        window = worker.destination.windows[flow]
-        overdue_at = now + max(MIN_OVERDUE_NS, int(2 * count * message_ns))
-        worker.spans[flow] = AssignedSpan(form, now, window.finished_total, overdue_at if count > 1 else None)
+    def ready_at(self, head: WorkUnit) -> int:
+        """Return when the job of `head` should get its next span. Until then, more of its messages may be arriving."""
+        if head.header.form == PayloadForm.TABLES:  # merges gain nothing from running together
+            return 0
+        last_at = self._queue.units_of(head.header)[-1].queued_at
+        paused_at = last_at + max(PAUSE_NS, (last_at - head.queued_at) // 8)  # a long transfer has longer gaps
+        span_ns = _within_deadline(self._max_span_ns, head, head.queued_at)
+        return min(paused_at, head.queued_at + int(ARRIVAL_SHARE * span_ns))
+
+    def start_span(self, worker: Worker, head: WorkUnit, now: int) -> int:
+        """Return how many of a job's queued messages, starting with `head`, to give to an idle worker."""
+        flow, queued = head.flow, self._queue.count_of(head.header)
+        active = [other for other in self._workers if other.is_active]
+        running = sum(self._remaining(other, flow, now) for other in active)
+        span_ns = self._max_span_ns if queued == self._queue.count else SHORT_SPAN_NS
+        span_ns = _within_deadline(span_ns, head, now)
+        count = 1  # if the time for a message is unknown, this span measures it
+        if message_ns := self._message_ns.get((flow, head.header.form)):
+            share = ceil((queued + running) / len(active))
+            count = max(1, min(queued, share, int(span_ns / message_ns)))
+        finished = worker.destination.windows[flow].finished_total
+        worker.spans[flow] = AssignedSpan(head.header, now, finished, can_recall=count > 1)
         return count
 
     def _remaining(self, worker: Worker, flow: int, now: int) -> float:
-        """Estimate how many messages a worker has yet to map, or measure its span if it has finished. A worker reports
-        nothing before the end of its span.
-        """
+        """Estimate how many messages a worker has yet to map, or measure its span if it has finished."""
         span = worker.spans.get(flow)
         if span is None:
             return 0
-        window = worker.destination.windows[flow]
+        window, kind = worker.destination.windows[flow], (flow, span.header.form)
         if window.in_flight:
-            return max(0, window.in_flight - (now - span.started_at) / self._message_ns.get((flow, span.form), SPAN_NS))
+            return max(0, window.in_flight - (now - span.started_at) / self._message_ns.get(kind, SHORT_SPAN_NS))
         del worker.spans[flow]
         if finished := window.finished_total - span.finished_before:
-            self._message_ns[flow, span.form] = max(1, window.progress_at - span.started_at) / finished
+            self._message_ns[kind] = max(1, window.progress_at - span.started_at) / finished
         return 0
 
+    def pop_recalls(self, now: int) -> list[tuple[Peer, int]]:
+        """Return the worker and flow of each span that should end early. Each span is returned once."""
+        recalls: list[tuple[Peer, int]] = []
+        for worker in self._workers:
+            for flow, span in worker.spans.items():
+                if span.can_recall and worker.destination.windows[flow].in_flight and self._should_end(span, now):
+                    span.can_recall = False
+                    recalls.append((worker.destination.peer, flow))
+        return recalls
 
-def pop_overdue(workers: Collection[Worker], now: int) -> list[tuple[Peer, int]]:
-    """Return the worker and flow of each span that has taken twice as long as planned. Each span is returned once."""
-    overdue: list[tuple[Peer, int]] = []
-    for worker in workers:
-        for flow, span in worker.spans.items():
-            if span.overdue_at is not None and span.overdue_at <= now and worker.destination.windows[flow].in_flight:
-                span.overdue_at = None
-                overdue.append((worker.destination.peer, flow))
-    return overdue
+    def _should_end(self, span: AssignedSpan, now: int) -> bool:
+        running_ns = now - span.started_at
+        if running_ns < MIN_RECALL_NS:
+            return False
+        if running_ns >= 2 * self._max_span_ns:  # the messages are much slower than those that were measured
+            return True
+        if running_ns >= SHORT_SPAN_NS and self._queue.count > self._queue.count_of(span.header):
+            return True
+        idle = [worker for worker in self._workers if worker.is_active and not worker.unfinished]
+        return any(now - worker.progress_at >= IDLE_SHARE * running_ns for worker in idle)
+
+
+def _within_deadline(span_ns: int, head: WorkUnit, now: int) -> int:
+    """Shorten a span, so that its messages would not expire even if they were much slower than planned."""
+    return span_ns if head.expires is None else min(span_ns, (head.expires - now) // 4)

@@ -68,9 +68,10 @@ class UnitTable:
         unit_of = self.unit_of.get(unit.header, {})
         return [i for i, sequence in enumerate(unit.messages.sequences) if unit_of.get(sequence) is unit]
 
-    def add(self, invoke_id: int, batch: Batch, expires: int | None) -> None:
+    def add(self, invoke_id: int, batch: Batch, expires: int | None, now: int = 0) -> None:
         """Queue a batch of new messages, which belong to the `Invoke` effect with the ID `invoke_id`."""
         whole = WorkUnit(invoke_id, batch, expires)
+        whole.queued_at = now
         for first in range(0, len(batch), MAX_UNIT_MESSAGES):
             indices = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
             self._add_unit(whole if len(batch) <= MAX_UNIT_MESSAGES else whole.subset(indices), batch)

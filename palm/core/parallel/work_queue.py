@@ -36,6 +36,7 @@ class WorkUnit:
         "expires",
         "worker",
         "unfinished",
+        "queued_at",
         "assigned_at",
         "is_wanted",
         "deaths",
@@ -55,6 +56,8 @@ class WorkUnit:
         self.worker: Peer | None = None
         self.unfinished = len(batch)
         """The number of messages in this unit that have not ended."""
+        self.queued_at = 0
+        """The time at which a client's messages reached the leader's queue."""
         self.assigned_at = 0
         """The time at which this unit was assigned to its worker."""
         self.is_wanted = True
@@ -81,6 +84,7 @@ class WorkUnit:
         """Return a new, unassigned work unit with the messages at these indices, leaving this unit unchanged."""
         unit = WorkUnit(self.invoke_id, select_messages(self.messages, indices), self.expires)
         unit.deaths, unit.order, unit.avoid = self.deaths, self.order, self.avoid
+        unit.queued_at = self.queued_at
         return unit
 
     def discard(self) -> None:
@@ -161,6 +165,10 @@ class Backlog:
     def units_of(self, header: Header) -> Sequence[WorkUnit]:
         """Return the waiting units of the header's job and stage, in order."""
         return self._queues[header.flow].queue_for(header) if header.flow in self._queues else ()
+
+    def count_of(self, header: Header) -> int:
+        """Return the number of waiting messages of the header's job and stage."""
+        return sum(unit.unfinished for unit in self.units_of(header))
 
     def popleft(self, header: Header, count: int = 1) -> WorkUnit:
         """Remove and return the first work unit of the header's job and stage.

@@ -13,12 +13,12 @@ from palm.core.scheduling.send_window import Destination, SendWindow
 class AssignedSpan:
     """The messages of a map-reduce that a worker was given at once (see `palm.core.parallel.span_planner`)."""
 
-    form: int
+    header: Header
     started_at: int
     finished_before: int
     """How many messages the worker had finished before the span."""
-    overdue_at: int | None
-    """When to recall the messages that have not started, or None for never."""
+    can_recall: bool
+    """Whether the span may have messages that have not started, and they have not been recalled yet."""
 
 
 @dataclass(slots=True)
@@ -65,6 +65,11 @@ class Worker:
     def unfinished(self) -> int:
         """The number of unfinished messages that are assigned to the worker."""
         return self.destination.in_flight
+
+    @property
+    def progress_at(self) -> int:
+        """The time at which the worker last began or finished work, or 0 if it has had none."""
+        return max((window.progress_at for window in self.destination.windows.values()), default=0)
 
     def window(self, header: Header, slots: int, *, is_concurrent: bool) -> SendWindow:
         """Return the flow control window for messages with this header.
