@@ -16,6 +16,7 @@ from palm.wire import etcd as wire
 from tests.support.etcd import Flavour, etcd
 from tests.support.etcd_pair import TIMEOUT_S, Message, Pair, map_revisions
 from tests.support.examples import scaled
+from tests.support.rare_states import reach
 
 KEYS = st.sampled_from([b"a", b"a", b"b", b"ab", b"c", b"", b"\0"])
 RANGE_ENDS = st.sampled_from([b"", b"", b"b", b"c", b"\0", b"a"])
@@ -136,6 +137,8 @@ class SideBySide(RuleBasedStateMachine):
     @rule(after=st.integers(-1, 1))
     def read_at_the_edge_of_history(self, after: int) -> None:
         revision = max(1, self.pair.fake.compact_revision + after)
+        if revision < self.pair.fake.compact_revision:
+            reach("a read of a compacted revision")
         self.pair.ask(wire.RANGE, wire.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
 
     @rule(request=DELETES)
@@ -154,6 +157,7 @@ class SideBySide(RuleBasedStateMachine):
         request = self.fit(wire.CompactionRequest(revision=revision))
         if request.revision:  # on the real etcd, 0 refers to earlier runs
             self.pair.ask(wire.COMPACT, request)
+            self.read_at_the_edge_of_history(-1)
 
     @rule(id=st.integers(1, 3), ttl=st.integers(60, 90))
     def grant(self, id: int, ttl: int) -> None:
@@ -203,6 +207,8 @@ class SideBySide(RuleBasedStateMachine):
             request.start_revision += 1
         if (created := self.pair.watch(request)) >= 0:
             self.watches.append(created)
+            if 0 < request.start_revision <= self.pair.fake.revision:
+                reach("a watch from a past revision")
 
     @precondition(lambda self: self.watches)
     @rule(which=st.integers(0, 9))
@@ -264,6 +270,7 @@ def channel(request: pytest.FixtureRequest) -> Iterator[grpc.Channel]:
         yield channel
 
 
+@pytest.mark.reaches("a read of a compacted revision", "a watch from a past revision")
 def test_fake_etcd_and_a_real_one_give_the_same_answers_to_random_commands(channel: grpc.Channel) -> None:
     """The commands are puts, current and historical reads, transactions, compactions, leases and watches."""
 

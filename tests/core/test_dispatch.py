@@ -20,6 +20,7 @@ from palm.core.route import parse_route
 from tests.core.nodes import FIRST as ROUTE
 from tests.core.nodes import JOB, batch_of
 from tests.support.examples import ALL
+from tests.support.rare_states import reach
 
 MS = 1_000_000
 HEADER = Header(JOB, ROUTE, 0)
@@ -402,7 +403,7 @@ class DispatchMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.dispatch = Dispatch()
-        self.next = 0
+        self.next = self.restarts = 0
         self.open: set[int] = set()
         self.has: dict[Peer, set[int]] = {}
         self.limit: dict[Peer, int] = {}
@@ -436,6 +437,7 @@ class DispatchMachine(RuleBasedStateMachine):
             assert len(self.has[worker]) <= self.limit[worker]
         for has in self.has.values():
             if any(self.deaths.get(sequence, 0) > 1 for sequence in has - self.cancelled):
+                reach("a message with two crashes runs")
                 assert len(has) == 1, "a message with two crashes runs alone"
 
     @precondition(lambda self: any(self.has.values()))
@@ -445,6 +447,8 @@ class DispatchMachine(RuleBasedStateMachine):
         some = data.draw(st.lists(st.sampled_from(sorted(self.has[worker])), min_size=1, unique=True))
         groups = self.dispatch.on_answered(worker, HEADER, some)
         assert sum(len(indices) for _, indices in groups) == len(set(some) - self.cancelled)
+        if set(some) & self.cancelled:
+            reach("a cancelled message is answered")
         self.has[worker].difference_update(some)
         self.open.difference_update(some)
         self.assign()
@@ -452,7 +456,9 @@ class DispatchMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.has)
     @rule(data=st.data(), died=st.booleans())
     def lose(self, data: st.DataObject, died: bool) -> None:
-        worker = data.draw(st.sampled_from(sorted(self.has)))
+        self.remove(data.draw(st.sampled_from(sorted(self.has))), died=died)
+
+    def remove(self, worker: Peer, *, died: bool) -> None:
         had = self.has.pop(worker)
         lost = self.dispatch.remove_worker(worker, died=died)
         self.open -= had & self.cancelled
@@ -461,8 +467,20 @@ class DispatchMachine(RuleBasedStateMachine):
         for sequence in had if died else ():
             self.deaths[sequence] = self.deaths.get(sequence, 0) + 1
         assert given_up == {sequence for sequence in had if died and self.deaths[sequence] >= MAX_DEATHS}
+        if given_up:
+            reach("a message is dead-lettered")
         self.open -= given_up
         self.assign()
+
+    @precondition(lambda self: any(self.has.values()))
+    @rule(data=st.data(), times=st.integers(1, MAX_DEATHS))
+    def crash_and_restart(self, data: st.DataObject, times: int) -> None:
+        """Crash workers in a row, as a poison message does. Independent losses rarely hit one message three times."""
+        for _ in range(times):
+            if busy := sorted(worker for worker, has in self.has.items() if has):
+                self.remove(data.draw(st.sampled_from(busy)), died=True)
+                self.restarts += 1
+                self.ask(3 + self.restarts, credit=2)
 
     @precondition(lambda self: self.open)
     @rule(data=st.data())
@@ -516,7 +534,12 @@ class DispatchMachine(RuleBasedStateMachine):
 
 
 TestDispatchMachine = DispatchMachine.TestCase
-TestDispatchMachine.settings = settings(max_examples=80 if ALL else 12, stateful_step_count=40, deadline=None)
+TestDispatchMachine.pytestmark = [
+    pytest.mark.reaches(
+        "a message with two crashes runs", "a cancelled message is answered", "a message is dead-lettered"
+    )
+]
+TestDispatchMachine.settings = settings(max_examples=200 if ALL else 30, stateful_step_count=40, deadline=None)
 
 
 # -- parts ------------------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
+from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, multiple, rule
 
 from palm.core.delivery.parts import FanOut, Path, item_at, path_of
 from palm.core.effect import Invoke
@@ -16,6 +16,7 @@ from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload
 from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, ScatterUpdate, Task
 from tests.core.nodes import CLIENT, FIRST, JOB, batch_of, weight_of
 from tests.support.examples import scaled
+from tests.support.rare_states import reach
 
 HEADER = Header(JOB, FIRST, 0)
 RAISED = Failure("HANDLER_RAISED", "ValueError", "no", "", "one", "f", "x", 1)
@@ -297,6 +298,11 @@ def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
     assert len(scatter._timeouts) <= MAX_STALE_DEADLINES + 1
 
 
+PARTIALS = st.sampled_from(["fail", "skip", "show"])
+PART_DEADLINES = st.none() | st.integers(1, 100)
+ENDINGS = st.sampled_from(["ok", "none", "raise", "late"])
+
+
 class ScatterMachine(RuleBasedStateMachine):
     """Tasks end in any order and with any outcome, some twice, while time passes and jobs are dropped. Each message
     must end exactly once, with the right outcome.
@@ -314,7 +320,11 @@ class ScatterMachine(RuleBasedStateMachine):
         self.open: set[int] = set()
         self.given: dict[int, list[bytes | None | PartFailed]] = {}
 
-    @rule(partial=st.sampled_from(["fail", "skip", "show"]), time=st.none() | st.integers(1, 100))
+    @initialize(partial=PARTIALS, time=PART_DEADLINES)
+    def choose_policy(self, partial: Partial, time: int | None) -> None:
+        self.start_over(partial, time)
+
+    @rule(partial=PARTIALS, time=PART_DEADLINES)
     def start_over(self, partial: Partial, time: int | None) -> None:
         """Start again as a new leader with another policy."""
         assert {item for one in self.scatter.drop() for item in one.sequences} == self.open
@@ -329,7 +339,18 @@ class ScatterMachine(RuleBasedStateMachine):
         self.open |= set(items)
         return self._record_task([begun(self.scatter, *items)])
 
-    @rule(target=waiting, task=waiting, count=st.integers(0, 4), how=st.sampled_from(["ok", "none", "raise", "late"]))
+    @rule(target=waiting, endings=st.lists(ENDINGS | st.none(), min_size=1, max_size=3), passes=st.integers(0, 100))
+    def split_and_end_parts(self, endings: list[str | None], passes: int) -> Any:
+        """Split a new message, and end some of its parts. Single steps rarely take a message as far as its gather."""
+        [task] = self.begin(1).values
+        parts = list(self.end(task, len(endings), "ok").values)
+        tasks = [task, *parts]
+        for part, how in zip(parts, endings, strict=True):
+            if how is not None:
+                tasks += self.end(part, 0, how).values
+        return multiple(*tasks, *self.tick(passes).values)
+
+    @rule(target=waiting, task=waiting, count=st.integers(0, 4), how=ENDINGS)
     def end(self, task: tuple[Header, int, bytes], count: int, how: str) -> Any:
         header, item, payload = task
         result: Payload = b"<" + payload + b">"
@@ -343,6 +364,7 @@ class ScatterMachine(RuleBasedStateMachine):
             result, status = split(count, self.fork), Status.MANY
         update = self.scatter.on_tasks_finished(header, [item], [result], [status], self.now)
         if update.late_results:
+            reach("a late result")
             assert (update.new_tasks, update.ended) == ([], [])
         elif header.task == TaskKind.SCATTER and isinstance(result, Split):
             self.given[item] = [b""] * count
@@ -358,6 +380,7 @@ class ScatterMachine(RuleBasedStateMachine):
         update = self.scatter.tick(self.now)
         for header, items in update.cancelled_tasks:
             assert header.task == TaskKind.PART
+            reach("a part misses its deadline")
             for item in items:
                 if int(item) in self.given:
                     self.given[int(item)][path_of(item)[-1].position] = PartFailed(
@@ -392,6 +415,7 @@ class ScatterMachine(RuleBasedStateMachine):
     def _is_gathered(self, item: int, payload: Payload) -> None:
         expected = self.given.pop(item)
         assert isinstance(payload, tuple)
+        reach("a gather with a failed part" if PartFailed in map(type, expected) else "a complete gather")
         if self.partial == "skip":
             expected = [one for one in expected if not isinstance(one, PartFailed)]
         assert len(payload) == len(expected)
@@ -409,7 +433,12 @@ class ScatterMachine(RuleBasedStateMachine):
 
 
 TestScatter = ScatterMachine.TestCase
-TestScatter.settings = settings(max_examples=scaled(80), stateful_step_count=30, deadline=None)
+TestScatter.pytestmark = [
+    pytest.mark.reaches(
+        "a late result", "a part misses its deadline", "a complete gather", "a gather with a failed part"
+    )
+]
+TestScatter.settings = settings(max_examples=scaled(160), stateful_step_count=30, deadline=None)
 
 
 def test_tasks_carry_their_messages_attempt_and_watermark() -> None:

@@ -41,6 +41,7 @@ from palm.wire.codec import Codec
 from tests.core.nodes import BEGIN, instance_of, peer_of
 from tests.core.store_world import SERVER, Disk, Process, World, rows_of
 from tests.support.examples import scaled
+from tests.support.rare_states import reach
 
 KEYS = st.sampled_from(["a", "b", "s/a", "s/b", "t/a"])
 VALUES = st.binary(max_size=3)
@@ -122,6 +123,7 @@ class StoreMachine(RuleBasedStateMachine):
         if sequence < 0:
             return
         answer = self.store.saved_reply(CALLERS[caller], sequence)
+        reach("an obsolete repeat" if back > 4 else "a repeat")
         assert answer == ("obsolete" if back > 4 else self.said[caller, sequence])
 
     @rule(to=st.sampled_from(["another instance", "its next life"]))
@@ -166,6 +168,8 @@ class StoreMachine(RuleBasedStateMachine):
                     one.kind == "drop" and one.version > change.version and key.startswith(one.key)
                     for one in reply.changes
                 )
+                if dropped:
+                    reach("a watch sees a key that is dropped later")
                 if change.kind == "set" and not dropped:
                     assert self.model[key] == bytes(change.value)
 
@@ -175,8 +179,11 @@ class StoreMachine(RuleBasedStateMachine):
         assert len(self.store) == len(self.model)
 
 
-StoreMachine.TestCase.settings = settings(max_examples=scaled(80), stateful_step_count=40, deadline=None)
+StoreMachine.TestCase.settings = settings(max_examples=scaled(160), stateful_step_count=40, deadline=None)
 TestStoreAgainstADictionary = StoreMachine.TestCase
+TestStoreAgainstADictionary.pytestmark = [
+    pytest.mark.reaches("a repeat", "an obsolete repeat", "a watch sees a key that is dropped later")
+]
 
 
 def written(count: int) -> StoreContent:

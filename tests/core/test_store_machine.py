@@ -26,6 +26,7 @@ from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER, Disk, World, rows_of
 from tests.support.examples import scaled
 from tests.support.planted import planted
+from tests.support.rare_states import reach
 
 MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
@@ -123,7 +124,10 @@ class Stores(RuleBasedStateMachine):
                 caller.request = None
 
     def check_reply(self, caller: Caller, request: Request, reply: Reply) -> None:
+        if caller.term != self.term:
+            reach("a request is answered after a change of primary")
         if reply.code == Code.REFUSED:
+            reach("a write is refused")
             if caller.term == self.term:  # otherwise the next primary may have applied it
                 self.refused.append(request.value)
                 for ends in self.world.wires:
@@ -183,6 +187,7 @@ class Stores(RuleBasedStateMachine):
     @precondition(lambda self: self.world.delayed_writes)
     @rule()
     def apply_delayed_write(self) -> None:
+        reach("a delayed write to the registry")
         self.world.write(self.world.delayed_writes.pop(0))
 
     @precondition(lambda self: any(process.persists for process in self.world.processes.values()))
@@ -193,6 +198,25 @@ class Stores(RuleBasedStateMachine):
             data.draw(st.sampled_from(sorted(peer for peer, process in processes.items() if process.persists))),
             full=full,
         )
+
+    @precondition(lambda self: self.disks and self.world.lead is not None)
+    @rule(number=st.integers(0, 1), fate=st.sampled_from(["full", "crash before", "crash after"]))
+    def interrupt_a_write(self, number: int, fate: str) -> None:
+        """Fail the primary while it writes a request to its disk. Single steps rarely find that moment."""
+        self.run_without_faults(2)
+        world, which = self.world, self.leading()
+        if which >= len(world.alive):
+            return
+        caller, primary = self.callers[number].peer, list(world.alive)[which]
+        self.ask(number, True, which)
+        for frame in world.wires.pop((caller, primary)):
+            world.arrive(caller, primary, frame)
+        if fate != "full":
+            self.crash(which, synced=fate == "crash after", again=True)
+        elif world.processes[primary].persists:
+            world.synced(primary, full=True)
+            world.deliver_all()
+        self.process_replies()
 
     @rule(seconds=st.sampled_from([0.01, 0.5, 0.5, 1.0, 3.0]))
     def wait(self, seconds: float) -> None:
@@ -217,6 +241,8 @@ class Stores(RuleBasedStateMachine):
         if which >= len(world.alive) or self.is_needed(peer := list(world.alive)[which]):
             return
         process = world.processes.pop(peer)
+        if process.persists:
+            reach("a crash during a write to disk")
         del world.alive[peer]
         if synced and process.disk is not None and process.persists:
             process.disk.write(process.persists[0])
@@ -306,7 +332,15 @@ SETTINGS = settings(
     phases=[Phase.generate, Phase.shrink],  # `explain` traces every line
 )
 TestStores = Stores.TestCase
-TestStores.settings = settings(SETTINGS, max_examples=scaled(80))
+TestStores.pytestmark = [
+    pytest.mark.reaches(
+        "a request is answered after a change of primary",
+        "a write is refused",
+        "a crash during a write to disk",
+        "a delayed write to the registry",
+    )
+]
+TestStores.settings = settings(SETTINGS, max_examples=scaled(160))
 
 
 def in_service(disks: int) -> tuple[Stores, Peer]:
