@@ -431,6 +431,19 @@ def test_client_merges_large_tables_early():
     assert rounds == [0, 0, 0, 0, 0, 1]
 
 
+def test_last_round_waits_for_a_merge_that_is_running():
+    reduction = Reduction(0, merges_by_size=True)
+    for sequence in range(6):
+        reduction.absorb(folding.Span(sequence, 1), bytes(200_000))
+    [running] = reduction.start_rounds()
+    reduction.absorb(folding.Span(6, 1), b"6")
+    reduction.absorb(folding.Span(7, 1), b"7")
+    reduction.on_source_ended(8)
+    assert reduction.start_rounds() == []
+    reduction.on_merged(running.partial, [b"0"])
+    assert [round.tables for round in reduction.start_rounds()] == [[b"0", b"6", b"7"]]
+
+
 def test_worker_never_merges_many_tables_whole(monkeypatch):
     """Each table is too small to be partitioned, but decoding all of a round's tables would add to a worker's peak."""
     sizes, merge = [], map_folding.MapFolding.merge
@@ -454,13 +467,14 @@ class Sleeper(Words):
         return super().map(text)
 
 
-def test_slow_messages_in_one_span_are_shared_among_the_workers():
+def test_slow_messages_in_one_span_are_shared_among_the_workers(spans):
     with Simulation() as sim:
         sim.serve(Sleeper, name="sleeper", instances=3)
         sim.let_servers_start()
         began, payloads = sim.now, [b"fast"] * 100 + [b"slow"] * 40 + [b"fast"] * 400
         assert dict(sim.client().map(payloads, "sleeper.add", returns=tuple[bytes, int])) == Counter(payloads)
         assert sim.now - began < 25
+    assert len(spans) < 40, "recalled messages still share their tables"
 
 
 def test_table_ends_before_it_outgrows_a_message(spans, monkeypatch):

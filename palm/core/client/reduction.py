@@ -171,6 +171,8 @@ class Reduction:
         rounds: list[Round] = []
         is_crowded = self.partial_count > MAX_PARTIALS
         for covered in list(self._starts.values()) if is_crowded else list(self._changed):
+            if self._merges_by_size and self._is_complete(covered) and any(item.is_busy for item in covered.partials):
+                continue  # one last round is cheaper than one after each merge that is still running
             is_large = self._merges_by_size and _is_large(covered.partials)
             ignore_levels = is_crowded or is_large or self._is_complete(covered)
             for start, stop in reversed(_mergeable(covered.partials, ignore_levels)):

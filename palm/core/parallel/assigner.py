@@ -152,6 +152,7 @@ class Assigner:
     ) -> None:
         """Assign a span of at most `room` messages to a worker, from `head` and the next units of the same job."""
         queue = self._table.queue
+        queue.sort(head.header)  # recalled messages return to the front one by one, and each would get its own table
         count = min(room, planner.start_span(self._workers[peer], head, now))
         while count > 0 and (units := queue.units_of(head.header)):
             count -= self._assign_from(queue, units[0], count, peer, result, now)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from math import ceil
 
-from palm.core.message import PayloadForm, Peer
+from palm.core.message import Header, PayloadForm, Peer
 from palm.core.parallel.work_queue import Backlog, WorkUnit
 from palm.core.parallel.worker_state import AssignedSpan, Worker
 
@@ -60,10 +60,10 @@ class SpanPlanner:
 
     def start_span(self, worker: Worker, head: WorkUnit, now: int) -> int:
         """Return how many of a job's queued messages, starting with `head`, to give to an idle worker."""
-        flow, queued = head.flow, self._queue.count_of(head.header)
+        flow, queued = head.flow, sum(unit.unfinished for unit in self._queue.units_of(head.header))
         active = [other for other in self._workers if other.is_active]
         running = sum(self._remaining(other, flow, now) for other in active)
-        span_ns = self._max_span_ns if queued == self._queue.count else SHORT_SPAN_NS
+        span_ns = SHORT_SPAN_NS if self._is_other_job_waiting(head.header) else self._max_span_ns
         span_ns = _within_deadline(span_ns, head, now)
         count = 1  # if the time for a message is unknown, this span measures it
         if message_ns := self._message_ns.get((flow, head.header.form)):
@@ -72,6 +72,14 @@ class SpanPlanner:
         finished = worker.destination.windows[flow].finished_total
         worker.spans[flow] = AssignedSpan(head.header, now, finished, can_recall=count > 1)
         return count
+
+    def _is_other_job_waiting(self, header: Header) -> bool:
+        """Whether the queue has messages of another job. Merges of the same client are probably part of this one."""
+        for other in (unit.header for unit in self._queue):
+            is_own_merge = other.form == PayloadForm.TABLES and other.job.client == header.job.client
+            if other.job != header.job and not is_own_merge:
+                return True
+        return False
 
     def _remaining(self, worker: Worker, flow: int, now: int) -> float:
         """Estimate how many messages a worker has yet to map, or measure its span if it has finished."""
@@ -102,7 +110,7 @@ class SpanPlanner:
             return False
         if running_ns >= 2 * self._max_span_ns:  # the messages are much slower than those that were measured
             return True
-        if running_ns >= SHORT_SPAN_NS and self._queue.count > self._queue.count_of(span.header):
+        if running_ns >= SHORT_SPAN_NS and self._is_other_job_waiting(span.header):
             return True
         idle = [worker for worker in self._workers if worker.is_active and not worker.unfinished]
         return any(now - worker.progress_at >= IDLE_SHARE * running_ns for worker in idle)

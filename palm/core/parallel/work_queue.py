@@ -166,9 +166,12 @@ class Backlog:
         """Return the waiting units of the header's job and stage, in order."""
         return self._queues[header.flow].queue_for(header) if header.flow in self._queues else ()
 
-    def count_of(self, header: Header) -> int:
-        """Return the number of waiting messages of the header's job and stage."""
-        return sum(unit.unfinished for unit in self.units_of(header))
+    def sort(self, header: Header) -> None:
+        """Put the waiting units of the header's job and stage in the order of their messages."""
+        units = self._queues[header.flow].queue_for(header)
+        in_order = sorted(units, key=lambda unit: unit.messages.sequences[0])
+        units.clear()
+        units.extend(in_order)
 
     def popleft(self, header: Header, count: int = 1) -> WorkUnit:
         """Remove and return the first work unit of the header's job and stage.
