@@ -1,9 +1,7 @@
 """Settings for all tests, their distribution among pytest-xdist's workers, and a report of their CPU time.
 
-Dead letters and the default journal go to temporary folders instead of the user's state directory. Hypothesis has no
-deadline, because the machine may be busy, and generates the same examples every time, so that a failure points to the
-change under test. `--hypothesis-seed N` generates other examples, and the nightly nox sessions pass a new seed.
-`--hypothesis-profile first` stops at the first failing example without shrinking it.
+Dead letters and the default journal go to temporary folders instead of the user's state directory.
+`tests.support.hypothesis_profiles` has the settings of Hypothesis.
 """
 
 from __future__ import annotations
@@ -26,11 +24,10 @@ from types import FunctionType, ModuleType
 import psutil
 import pytest
 import pytest_timeout
-from hypothesis import Phase, settings
 
 from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
-from tests.support import rare_states, tools
+from tests.support import hypothesis_profiles, rare_states, tools
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
@@ -41,15 +38,9 @@ from tests.support.services import (  # noqa: F401  # fixtures
     replicated_postgres,
 )
 
-settings.register_profile("palm", deadline=None, derandomize=True)
-settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
-settings.load_profile("palm")
-
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("hypothesis_seed", None) is not None:  # `derandomize` would make Hypothesis ignore the seed
-        settings.register_profile("seeded", settings.default, derandomize=False, database=None)
-        settings.load_profile("seeded")
+    config.pluginmanager.register(hypothesis_profiles)
     config.pluginmanager.register(tools)
     config.pluginmanager.register(rare_states)
 
@@ -61,11 +52,6 @@ def pytest_sessionstart() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
-    # Hypothesis draws some values from the constants of the project's imported modules, and has no setting for that.
-    # The examples would depend on which tests a worker has run before.
-    providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # the oldest supported version has none
-    if providers:
-        providers.is_local_module_file = lambda path: False
 
 
 @pytest.fixture(scope="session", autouse=True)

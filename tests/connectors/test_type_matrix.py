@@ -19,7 +19,7 @@ import psycopg
 import pyarrow
 import pyarrow.parquet
 import pytest
-from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
@@ -102,7 +102,6 @@ def tables():
     """The known traps and some random tables. All tests use the same ones, because generating them is slow."""
     generated = []
 
-    @seed(1)
     @settings(max_examples=scaled(4), phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     @given(TABLES)
     def generate(table):

@@ -11,17 +11,20 @@ from urllib.parse import urlsplit
 import pytest
 
 from tests.support import forked
+from tests.support.hypothesis_profiles import nested_pytest_options
 from tests.support.users_project import PYTEST
 
 pytest.importorskip("pytest_django")
 
 HERE = Path(__file__).parent
 PROJECT = HERE / "project"
-EXAMPLE = Path(__file__).parents[2] / "examples/django_shop"
+ROOT = HERE.parents[1]
+EXAMPLE = ROOT / "examples/django_shop"
 
 
 def run_pytest(folder: Path, *options: str, **variables: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "PALM_"))}
+    environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(ROOT / ".hypothesis")  # its Unicode tables are slow to compute
     command = [sys.executable, "-c", PYTEST, "-q", "-p", "pytest_django.plugin", *options]
     ended = forked.run(command, cwd=folder, env=environment | variables, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -31,10 +34,17 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-def test_model(tmp_path: Path) -> None:
-    variables = {"PYTHONPATH": str(HERE.parents[1]), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
+def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    variables = {"PYTHONPATH": str(ROOT), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = reaches\n")
-    options = "-c", "pytest.ini", "--noconftest", "-p", "tests.support.rare_states"
+    options = (
+        "-c",
+        "pytest.ini",
+        "--noconftest",
+        "-p",
+        "tests.support.rare_states",
+        *nested_pytest_options(pytestconfig),
+    )
     run_pytest(tmp_path, *options, str(HERE / "model.py"), **variables)
 
 
@@ -92,12 +102,25 @@ def test_tests_reach_no_real_journal_from_an_import_a_migration_or_a_test(runner
     assert [path.name for path in tmp_path.glob("*.db") if path.stat().st_size] == []
 
 
-@pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
-@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+ON_BOTH_DATABASES = "not (crashes or timeout_kills or cancelled_try or rate_and_pause or progress_is or read_back)"
+"""In CI, SQLite is spared the slow tests of the worker's processes and of arguments."""
+
+
+@pytest.mark.parametrize(
+    ("vendor", "selection"),
+    [
+        ("postgresql", "not crashes"),
+        ("sqlite3", ON_BOTH_DATABASES),
+        pytest.param("postgresql", "crashes", marks=pytest.mark.long),
+        pytest.param("sqlite3", "test", marks=pytest.mark.long),
+    ],
+    ids=["postgresql", "sqlite3-sample", "postgresql-crashes", "sqlite3"],
+)
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:
     database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": str(tmp_path / "shop.db")}
     if vendor == "postgresql":
         url = urlsplit(request.getfixturevalue("postgres_url"))
         database |= {"NAME": f"{url.path[1:]}_django", "HOST": url.hostname, "PORT": url.port, "USER": url.username}
         database |= {"PASSWORD": "it's \\ secret"}
-    run_pytest(PROJECT, "-k", selection, DATABASE=json.dumps(database), REDIS_URL=redis_url)
+    options = "-k", selection, *nested_pytest_options(request.config)
+    run_pytest(PROJECT, *options, PYTHONPATH=str(ROOT), DATABASE=json.dumps(database), REDIS_URL=redis_url)

@@ -233,7 +233,7 @@ def run_model(machine: type[Fates], examples_in_ci: int) -> None:
     is_long = bool(os.environ.get("PALM_ALL_EXAMPLES"))
     options = {"stateful_step_count": 10, "suppress_health_check": list(HealthCheck), "deadline": None}
     examples = 300 if is_long else examples_in_ci
-    run_state_machine_as_test(machine, settings=settings(max_examples=examples, derandomize=not is_long, **options))
+    run_state_machine_as_test(machine, settings=settings(max_examples=examples, **options))
 
 
 # The other rules of `Tasks` name its own servers.

@@ -110,7 +110,7 @@ def test_payloads_and_topologies_shrink_to_the_simplest() -> None:
     assert find(topologies(), lambda drawn: drawn.names("x")[-1] == "x[2]", settings=quiet).instances == 3
 
 
-@settings(max_examples=15, deadline=None, derandomize=True)
+@settings(max_examples=15)
 @given(payloads(), topologies(), st.data(), st.integers(0, 2**32))
 def test_generated_worlds_lose_nothing(lines: list[bytes], topology: Topology, data: st.DataObject, seed: int) -> None:
     """All three strategies are combined, as a user would."""
@@ -128,7 +128,7 @@ class ShoutUnderFire(PalmMachine):
 
 
 TestShoutUnderFire = ShoutUnderFire.TestCase
-TestShoutUnderFire.settings = settings(SETTINGS, max_examples=15, derandomize=True)
+TestShoutUnderFire.settings = settings(SETTINGS, max_examples=15)
 
 
 class WrongUnderFire(ShoutUnderFire):

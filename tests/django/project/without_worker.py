@@ -81,7 +81,7 @@ USING = {
 }
 
 
-@hypothesis_settings(max_examples=30, deadline=None, derandomize=True, database=None)
+@hypothesis_settings(max_examples=30)
 @given(st.lists(VALUES), st.dictionaries(st.sampled_from("ab"), VALUES), st.fixed_dictionaries({}, optional=USING))
 def test_result_that_is_read_back_equals_the_one_from_enqueue(args, kwargs, using):
     result = (task := jobs.charge.using(**using)).enqueue(*args, **kwargs)

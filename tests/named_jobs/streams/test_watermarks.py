@@ -72,7 +72,7 @@ class Results:
         self.seconds += [int(self.clock())] * len(output)
 
 
-@settings(max_examples=scaled(16), derandomize=True, deadline=None)
+@settings(max_examples=scaled(16))
 @given(st.permutations([0, 1, 2] * 10), st.floats(0.1, 3))
 def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
     """Each partition has the times 0, 5, 10 and so on, but partition 0 ends with an event that is out of order."""

@@ -1,0 +1,40 @@
+"""A pytest plugin with the Hypothesis settings of all tests, including those that run in a pytest of their own.
+
+There is no deadline, because the machine may be busy. Every run generates the same examples, so that a failure points
+to the change under test. `--hypothesis-seed N` generates other examples, and the nightly nox sessions pass a new seed.
+A test would ignore that seed if it set `derandomize` itself. `--hypothesis-profile first` stops at the first failing
+example without shrinking it.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+from hypothesis import Phase, settings
+
+settings.register_profile("palm", deadline=None, derandomize=True)
+settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
+settings.load_profile("palm")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("hypothesis_seed", None) is not None:  # `derandomize` would make Hypothesis ignore the seed
+        settings.register_profile("seeded", settings.default, derandomize=False, database=None)
+        settings.load_profile("seeded")
+
+
+def pytest_sessionstart() -> None:
+    # Hypothesis draws some values from the constants of the project's imported modules, and has no setting for that.
+    # The examples would depend on which tests ran before, and parsing all of PALM takes seconds.
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # the oldest supported version has none
+    if providers:
+        providers.is_local_module_file = lambda path: False
+
+
+def nested_pytest_options(config: pytest.Config) -> list[str]:
+    """Return the options that give another pytest process these settings and this run's seed."""
+    options = ["-p", __name__]
+    if (seed := config.getoption("hypothesis_seed", None)) is not None:
+        options += ["-p", "hypothesispytest", f"--hypothesis-seed={seed}"]
+    return options
