@@ -16,6 +16,7 @@ class Difference(NamedTuple):
     """The node ids of the released tests that may fail. An id without parameters stands for all its parameters."""
 
 
+_CONTRACT = "tests/django/project/contract.py"
 _NESTED = "tests/sim/test_nested_cancellation.py"
 
 FINISHES_WORK = Difference(
@@ -92,7 +93,7 @@ CHECKED_NEEDS_EVIDENCE = Difference(
 NEIGHBOUR_DECIDES_NO_FATE = Difference(
     "a Django task survives another task's crash",
     "0.5.0 failed an `at_most_once` task with `FateUnknown` if another task crashed the process that they shared.",
-    ("tests/django/test_django.py::test_backend_honours_the_contract",),
+    (f"{_CONTRACT}::test_neighbours_run_once_beside_timeouts_cancellations_and_a_held_gil_and_outlast_crashes",),
 )
 
 ACCEPTED = (

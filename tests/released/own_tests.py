@@ -23,9 +23,17 @@ OLDEST_JUDGE = RELEASES.index("b3be1ae2")
 NOT_BEHAVIOUR = (
     *("bench", "browser", "budgets", "cluster", "core", "fuzz", "golden", "hosts", "languages", "released", "typing"),
     *("scenarios", "test_api.py", "test_deploy.py", "test_docs.py", "test_elsewhere.py", "test_house.py"),
-    *("test_lock.py", "test_portability.py", "wire"),
+    *("test_lock.py", "test_portability.py", "wire", "net/test_shortcuts.py"),
 )
 """The tests of the repository, of costs, of internals, and of other languages' libraries, which have their own."""
+
+REWRITTEN = [id for difference in ACCEPTED for id in difference.rewritten_tests]
+
+METRICS_PAGE = "docs/monitoring.md"
+"""A released test requires that this page lists exactly the package's metrics, so it is replaced with the package."""
+
+DJANGO_PROJECT = "tests/django/project/"
+"""One released test runs the tests of this folder in a pytest process of its own."""
 
 
 def main(arguments: list[str]) -> int:
@@ -40,16 +48,26 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         extract(release, folder)
+        configure_django_project(folder)
         shutil.rmtree(folder / "palm")
         shutil.copytree(ROOT / "palm", folder / "palm")
+        shutil.copy(ROOT / METRICS_PAGE, folder / METRICS_PAGE)
         failed = [test for test in failed_tests(folder, options) if not is_accepted(test)]
         if not failed:
             return []
         shutil.rmtree(folder / "palm")
-        extract(RELEASES[max(RELEASES.index(release), OLDEST_JUDGE)], folder, "palm")
+        extract(RELEASES[max(RELEASES.index(release), OLDEST_JUDGE)], folder, "palm", METRICS_PAGE)
         (only := folder / "only.txt").write_text("\n".join(failed))
         failed_before = failed_tests(folder, options, PALM_ONLY_TESTS=str(only))
         return [test for test in failed if test not in failed_before]
+
+
+def configure_django_project(folder: Path) -> None:
+    """Make the inner pytest process, too, run only the public tests without an accepted difference."""
+    if (settings := folder / DJANGO_PROJECT / "pytest.ini").exists():
+        rewritten = [id for id in REWRITTEN if id.startswith(DJANGO_PROJECT)]
+        deselect = "".join(f" --deselect={id.removeprefix(DJANGO_PROJECT)}" for id in rewritten)
+        settings.write_text(f"{settings.read_text()}addopts = -p public_only{deselect}\n")
 
 
 def extract(release: str, folder: Path, *paths: str) -> None:
@@ -72,8 +90,7 @@ def failed_tests(folder: Path, options: list[str], **environment: str) -> list[s
 
 
 def is_accepted(test: str) -> bool:
-    rewritten = {id for difference in ACCEPTED for id in difference.rewritten_tests}
-    return test in rewritten or test.partition("[")[0] in rewritten
+    return test in REWRITTEN or test.partition("[")[0] in REWRITTEN
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ import pytest
 
 PUBLIC_MODULES = re.compile(r"palm(\.(errors|testing(\.strategies)?|django(\.testing)?|otel|cli\.main))?")
 _import = builtins.__import__
+_TESTS = f"{Path(__file__).with_name('tests')}/"
 
 
 def pytest_load_initial_conftests() -> None:
@@ -31,7 +32,7 @@ def pytest_load_initial_conftests() -> None:
 
 
 def _import_or_placeholder(name, globals=None, locals=None, fromlist=(), level=0):
-    is_in_test = (globals or {}).get("__name__", "").startswith("tests.")
+    is_in_test = str((globals or {}).get("__file__")).startswith(_TESTS)
     if not (is_in_test and fromlist and _is_internal(name)):
         return _import(name, globals, locals, fromlist, level)
     module = None
@@ -94,6 +95,14 @@ def _names_internal(node: ast.AST, root: Path) -> bool:
     return False
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip a file without public tests, because it may use internals as soon as it is imported."""
+    if not collection_path.match("test_*.py"):
+        return None
+    tests = set(re.findall(r"^(?:async def|def|class) ([Tt]est\w+)", collection_path.read_text(), re.MULTILINE))
+    return tests <= internal_names(collection_path, config.rootpath) or None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     only = os.environ.get("PALM_ONLY_TESTS")
     wanted = set(Path(only).read_text().splitlines()) if only else None
@@ -111,4 +120,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     failed = {report.nodeid for outcome in ("failed", "error") for report in terminalreporter.getreports(outcome)}
-    Path(os.environ["PALM_FAILED_TESTS"]).write_text("".join(f"{id}\n" for id in sorted(failed)))
+    Path(os.environ.get("PALM_FAILED_TESTS", os.devnull)).write_text("".join(f"{id}\n" for id in sorted(failed)))
