@@ -708,3 +708,18 @@ def test_only_many_fast_messages_go_to_one_worker_together(count, shares):
     dispatch.table.add(1, batch_of(*range(count)), None)
     given, _ = dispatch.assign(0)
     assert sorted(len(assigned_to(given, worker)) for worker in (A, B)) == shares
+
+
+def test_map_reduce_gets_recalled_messages_in_their_order():
+    """A worker can add a message to its table only right after the one before it."""
+    second = 1_000_000_000
+    dispatch = Dispatch(max_span_ns=15 * second)
+    dispatch.set_credit(A, 100)
+    dispatch.table.add(1, batch_of(*range(10)), None)
+    assert assigned_to(dispatch.assign(second)[0], A) == [0], "the first span measures a message"
+    dispatch.on_answered(A, HEADER, [0], now=2 * second)
+    assert assigned_to(dispatch.assign(2 * second)[0], A) == list(range(1, 10))
+    for sequence in range(3, 10):
+        dispatch.on_handed_back(A, HEADER, sequence, None, None, 3 * second)
+    dispatch.on_answered(A, HEADER, [1, 2], now=4 * second)
+    assert assigned_to(dispatch.assign(4 * second)[0], A) == list(range(3, 10))

@@ -467,14 +467,13 @@ class Sleeper(Words):
         return super().map(text)
 
 
-def test_slow_messages_in_one_span_are_shared_among_the_workers(spans):
+def test_slow_messages_in_one_span_are_shared_among_the_workers():
     with Simulation() as sim:
         sim.serve(Sleeper, name="sleeper", instances=3)
         sim.let_servers_start()
         began, payloads = sim.now, [b"fast"] * 100 + [b"slow"] * 40 + [b"fast"] * 400
         assert dict(sim.client().map(payloads, "sleeper.add", returns=tuple[bytes, int])) == Counter(payloads)
         assert sim.now - began < 25
-    assert len(spans) < 40, "recalled messages still share their tables"
 
 
 def test_table_ends_before_it_outgrows_a_message(spans, monkeypatch):
