@@ -5,6 +5,7 @@ from __future__ import annotations
 import reprlib
 import weakref
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
@@ -38,6 +39,18 @@ class RedisServer:
     def accept(self, client: Client) -> _Session:
         return _Session(self, client)
 
+    def execute(self, database: int, *command: bytes | str | int) -> Any:
+        """Run a command at once, and return the reply of RESP2. Unlike `client`, this works with any redis-py."""
+        replies: list[Any] = []
+        with self.process.entered():
+            socket = _open_socket(self.data, database, replies.append)
+            socket._process_command([word if isinstance(word, bytes) else str(word).encode() for word in command])
+            socket.close()
+        [reply] = replies
+        if isinstance(reply, SimpleError):
+            raise reply
+        return reply.value if isinstance(reply, SimpleString) else reply
+
     def client(self, **options: Any) -> Any:
         """Return a `redis.Redis` client with which a test can inspect or prepare the server's data.
 
@@ -70,9 +83,7 @@ class _Session:
         """The replies collected for the request that is being executed, or None between requests."""
         self._is_closed = False
         with server.process.entered():
-            self._socket = cast(Any, FakeSocket(server.data, db=0, client_class=fakeredis.FakeRedis, lua_modules=None))
-        self._socket.put_response = self._on_response
-        self._socket._decode_result = lambda result: result
+            self._socket = _open_socket(server.data, 0, self._on_response)
 
     def parse(self, data: bytes) -> Request | None:
         self._unparsed += data
@@ -152,6 +163,13 @@ class _Session:
                 return b"*%d\r\n" % len(value) + b"".join(map(self._encode, value))
         data = value if isinstance(value, bytes) else str(value).encode()
         return b"$%d\r\n%s\r\n" % (len(data), data)
+
+
+def _open_socket(data: fakeredis.FakeServer, database: int, on_response: Callable[[Any], None]) -> Any:
+    socket = cast(Any, FakeSocket(data, db=database, client_class=fakeredis.FakeRedis, lua_modules=None))
+    socket.put_response = on_response
+    socket._decode_result = lambda result: result
+    return socket
 
 
 def _pop_command(buffer: bytearray) -> Command | None:

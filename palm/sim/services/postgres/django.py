@@ -27,7 +27,7 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
             _separate_pools(wrapper, patches)
     original = connections["default"]
     if original.vendor == "postgresql":
-        settings = connections.settings["default"]
+        settings = original.settings_dict
         patches.undo += partial(connections.__setitem__, "default", original), partial(settings.update, dict(settings))
         settings.update(NAME=NAME, USER=NAME, PASSWORD=server.password, HOST=LOOPBACK, PORT=server.port)
         settings["OPTIONS"] = {
@@ -36,7 +36,8 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
         del connections["default"]  # pytest-django may have a transaction open on it
 
     def close_connections() -> None:
-        for connection in connections.all(initialized_only=True):
+        options = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
+        for connection in connections.all(**options):
             if _uses(connection, server):
                 connection.close()
 
