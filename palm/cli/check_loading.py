@@ -19,6 +19,7 @@ from palm.errors import BadRequest
 from palm.process.program import Program
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker import django_project
+from palm.testing.checker.connections import SetupConnections
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.subject import Setup, Subject
 from palm.testing.simulate import Simulation
@@ -40,14 +41,18 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
     if setup is not None:
         # The server may read environment variables at import. If the function fails in a run too, that run reports it.
         with suppress(Exception), Simulation() as sim, guard.serving(sim):
-            setup(sim)
-        django_project.close_connections()
+            try:
+                setup(sim)
+            finally:
+                SetupConnections().close()
         guard.reset_files()
     tasks = django_project.task_server(module) if module else None
     server, name, functions = tasks or _load_server(program, file, guard)
     guard.keep_files()
-    if tasks or django_project.has_tasks():
+    if tasks or django_project.has_tasks() or django_project.has_database():
+        refused_at_import = list(guard.refusals)
         setup = django_project.with_database_and_workers(setup, guard, is_lazy=tasks is not None)
+        guard.refusals += refused_at_import
     return Subject(server, name, functions, setup)
 
 

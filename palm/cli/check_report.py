@@ -20,6 +20,7 @@ MAX_SHOWN_FACTS = 6
 MAX_FACT_CHARACTERS = 200
 WIDTH = 116
 
+_BOUND = "Checked means two concurrent calls, or one call with one fault. A bug that needs more may remain."
 _NOT_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 _TEST_FILE = '''"""Findings of `palm check`. Each test repeats one run, and then explores its calls again."""
@@ -58,6 +59,10 @@ class Presentation:
             lines.append(f"not checked: {function}: {reason}")
             if function in report.examples:
                 lines.append(f"  Fill in arguments that work: {self._example_command(function)}")
+            if function in report.unreached_ids:
+                lines.append(f"  If that code need not be checked, add: --accept {report.unreached_ids[function]}")
+        if report.checked and not report.errors:
+            lines.append(_BOUND)
         counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
         counts += [f"{len(self._accepted)} accepted"] if self._accepted else []
         total = _count(len(report.checked) + len(report.not_checked), "function")

@@ -11,17 +11,74 @@ PLACES = ("function", "helper", "module", "library", "task")
 _GIFTS = """
 import palm
 
+def spend(store, code):
+    store.put(code, (store.get(code) or b"") + b"x")
+
+def ignore(store, code):
+    pass
+
+class Ledger:
+    def __init__(self, store):
+        self.store = store
+
+    def update(self, code):
+        spend(self.store, code)
+
+    def __setitem__(self, code, value):
+        spend(self.store, code)
+
+class Receipt:
+    def __init__(self, store, code):
+        spend(store, code)
+
+class Gift:
+    def apply(self, store, code):
+        spend(store, code)
+
+class Nothing:
+    def apply(self, store, code):
+        pass
+
+class Rule:
+    def __init__(self, spends):
+        self.spends = spends
+
+    def apply(self, store, code):
+        if self.spends:
+            spend(store, code)
+
+def spend_if(store, code, is_gift=False):
+    if is_gift:
+        spend(store, code)
+
+HANDLERS, KINDS, RULES = dict(GIFT=spend), dict(GIFT=Gift), [Rule(False), Rule(True)]
+
 class Gifts(palm.RegisteredServer):
     @palm.rpc
     def redeem(self, code: str) -> None:
 {}
     def _spend(self, code):
-        self.store.put(code, (self.store.get(code) or b"") + b"x")
+        spend(self.store, code)
+
+    def _on_GIFT(self, code):
+        spend(self.store, code)
 """
+_IS_GIFT = "code.startswith('GIFT-')"
 DECLINING = {
-    "returns early": "if not code.startswith('GIFT-'):\n    return\nself._spend(code)",
-    "short-circuits": "code.startswith('GIFT-') and self._spend(code)",
-    "writes first": "self.store.put('last', b'')\nif code.startswith('GIFT-'):\n    self._spend(code)",
+    "returns early": f"if not {_IS_GIFT}:\n    return\nself._spend(code)",
+    "short-circuits": f"{_IS_GIFT} and self._spend(code)",
+    "writes first": f"self.store.put('last', b'')\nif {_IS_GIFT}:\n    self._spend(code)",
+    "table of functions": "HANDLERS.get(code[:4], ignore)(self.store, code)",
+    "table of classes": "KINDS.get(code[:4], Nothing)().apply(self.store, code)",
+    "table of objects": f"RULES[{_IS_GIFT}].apply(self.store, code)",
+    "chosen function": f"handle = spend if {_IS_GIFT} else ignore\nhandle(self.store, code)",
+    "chosen object": f"kind = Gift() if {_IS_GIFT} else Nothing()\nkind.apply(self.store, code)",
+    "computed name": "getattr(self, f'_on_{code[:4]}', len)(code)",
+    "computed flag": f"spend_if(self.store, code, is_gift={_IS_GIFT})",
+    "name of a dict's method": f"ledger = Ledger(self.store)\nif {_IS_GIFT}:\n    ledger.update(code)",
+    "item assignment": f"ledger = Ledger(self.store)\nif {_IS_GIFT}:\n    ledger[code] = 1",
+    "constructor": f"if {_IS_GIFT}:\n    Receipt(self.store, code)",
+    "alias": f"use = self._spend\nif {_IS_GIFT}:\n    use(code)",
 }
 """The bodies of functions with a race that only a code such as GIFT-1 reaches."""
 
@@ -78,7 +135,8 @@ def copy_measured(name, folder):
 def move_bodies(folder, place):
     """Move the bodies of the `rpc` methods in `server.py`. A library goes to the folder `site-packages`."""
     tree = ast.parse((folder / "server.py").read_text())
-    [server] = [node for node in tree.body if isinstance(node, ast.ClassDef) and "Server" in ast.unparse(node.bases[0])]
+    classes = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.bases]
+    [server] = [node for node in classes if "Server" in ast.unparse(node.bases[0])]
     methods = [node for node in server.body if "palm.rpc" in ast.unparse(node)]
     if place == "function":
         return

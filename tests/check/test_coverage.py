@@ -131,6 +131,22 @@ def test_accepted_error_hides_no_other(check_code):
     assert other["extra"] == ['result status {}: "corrupt"']
 
 
+@pytest.mark.long
+def test_unreached_code_can_be_accepted(check_code):
+    code = server("self.store.put('n', b'')\nif os.environ.get('AUDIT'):\n    self.store.put('log', b'')", "import os")
+    id = re.search(r"need not be checked, add: --accept (\S+)", check_code(code, "--max-runs=40").stdout)[1]
+    assert check_code(code, "--max-runs=40", "--require-all", "--accept", id).returncode == 0
+
+
+@pytest.mark.long
+def test_pass_states_its_bound_and_a_larger_budget_finds_a_bug_of_three_calls(check_code):
+    body = "is_crowded = self.store.increment('inside') > 2\ntime.sleep(0.1)\nself.store.increment('inside', -1)\n"
+    code = server(body + "self.store.put('ok' if not is_crowded else 'crowded', b'')", "import time")
+    assert "Checked means two concurrent calls" in check_code(server("pass")).stdout
+    errors = check_code(code, "--json", "--max-runs=300").report["errors"]
+    assert 3 in [len(error["calls"]) for error in errors]
+
+
 def test_server_of_the_tutorial_gets_a_call_to_complete(check, tmp_path):
     page = (ROOT / "docs/getting-started.md").read_text()
     (tmp_path / "shop.py").write_text(re.search(r"```python\n(# shop.py\n.*?)```", page, re.DOTALL)[1])

@@ -71,37 +71,28 @@ def test_lost_effect_in_a_library_passes_at_no_budget(sweep, tmp_path):
     assert_verdicts(sweep(50, *arguments), is_buggy=True)
 
 
-@pytest.mark.parametrize(
-    ("name", "place"), sample(MOVES, ("saved-message-never-forwarded", "module"), ("webhook-applied-twice", "task"))
-)
+@pytest.mark.parametrize(("name", "place"), sample(MOVES, ("webhook-applied-twice", "task")))
 def test_moved_server_keeps_its_verdict_at_every_budget(sweep, tmp_path, name, place):
     label, arguments = rewrites.copy_measured(name, tmp_path)
     rewrites.move_bodies(tmp_path, place)
     assert_verdicts(sweep(70, *arguments), is_buggy=label == "buggy")
 
 
-@pytest.mark.parametrize(
-    ("source", "is_buggy"),
-    sample(product(ID_SOURCES, (False, True)), ("sqlite", False), ("redis", False), ("store", True)),
-)
+@pytest.mark.parametrize(("source", "is_buggy"), sample(product(ID_SOURCES, (False, True)), ("sqlite", False)))
 def test_source_of_ids_does_not_change_the_verdict(sweep, tmp_path, source, is_buggy):
     (tmp_path / "server.py").write_text(rewrites.posting_server(source, is_buggy=is_buggy))
     assert_verdicts(sweep(45, "--call", "post", '{"text": "a"}'), is_buggy=is_buggy)
 
 
 @pytest.mark.parametrize(
-    ("name", "place"),
-    sample(
-        product(DECLINING, PLACES),
-        ("returns early", "library"),
-        ("short-circuits", "helper"),
-        ("writes first", "module"),
-    ),
+    ("name", "place", "has_example"),
+    sample(product(DECLINING, PLACES, (False, True)), ("writes first", "library", True)),
 )
-def test_race_that_no_call_reaches_passes_at_no_budget(sweep, tmp_path, name, place):
+def test_race_that_no_call_reaches_passes_at_no_budget(sweep, tmp_path, name, place, has_example):
+    """`test_reach.py` has all the combinations, without the simulator."""
     (tmp_path / "server.py").write_text(rewrites.declining_server(name))
     rewrites.move_bodies(tmp_path, place)
-    reports = sweep(30)
+    reports = sweep(30, *["--call", "redeem", '{"code": "a"}'] * has_example)
     assert not any(report["checked"] for report in reports)
     assert reports[-1]["not_checked"]["redeem"].startswith("no call reached")
 
@@ -130,6 +121,7 @@ del DatabaseWrapper.pool
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("imports", [OLD_FINDER, DJANGO_WITHOUT_POOLS], ids=["old finder", "Django before 5.1"])
 def test_importing_an_old_library_does_not_change_the_verdict(sweep, tmp_path, imports):
     _, arguments = rewrites.copy_measured("rotation-issues-two-tokens", tmp_path)

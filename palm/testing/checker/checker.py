@@ -11,12 +11,13 @@ from heapq import heappop, heappush
 from typing import NamedTuple
 
 from palm.errors import BadRequest
-from palm.sim.timeline.explain import Explanation, explain
+from palm.sim.timeline.explain import Explanation, explain, location
 from palm.sim.timeline.model import RETURN, START, Step
 from palm.sim.user_code.effects import Phase
+from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
-from palm.testing.checker.oracle import Oracle, Uncheckable, Verdict
+from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict
 from palm.testing.checker.state import RESULT
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads import Ranked, Workloads
@@ -59,6 +60,7 @@ class Report:
         accepted_errors: The ids of the errors that occurred, but that the user has accepted.
         not_checked: The reason for each function that is not in `checked`.
         examples: For each function that needs other arguments, a call for the user to complete.
+        unreached_ids: For each function with unreached code, the id with which the user can accept that.
         is_complete: Whether every planned run fitted into the budget.
     """
 
@@ -68,6 +70,7 @@ class Report:
     checked: list[str] = field(default_factory=list)
     not_checked: dict[str, str] = field(default_factory=dict)
     examples: dict[str, Call] = field(default_factory=dict)
+    unreached_ids: dict[str, str] = field(default_factory=dict)
     runs: int = 0
     is_complete: bool = False
 
@@ -135,7 +138,7 @@ class Checker:
 
     def report(self, functions: Iterable[str]) -> Report:
         """Return the findings so far, and what the runs so far show about the functions."""
-        report = replace(self._found, checked=[], not_checked={}, examples={}, runs=self._trials.runs)
+        report = replace(self._found, checked=[], not_checked={}, examples={}, unreached_ids={}, runs=self._trials.runs)
         for function in functions:
             callers = self._callers_of(function)
             if any(not callers.isdisjoint(error.workload.functions) for error in report.errors):
@@ -148,6 +151,8 @@ class Checker:
                 report.not_checked[function], needs_example = problem
                 if needs_example:
                     report.examples[function] = self._example_of(function)
+                if report.not_checked[function].startswith("no call reached"):
+                    report.unreached_ids[function] = next(iter(self._unreached_lines(function)))
         return report
 
     def _callers_of(self, function: str) -> set[str]:
@@ -184,8 +189,19 @@ class Checker:
         return unreached, bool(unreached) and workloads is not None
 
     def _unreached(self, function: str) -> str:
-        has_examples = self._workloads is None or function not in self._workloads.generated
-        return self._trials.evidence[function].unreached(has_examples=has_examples)
+        if lines := self._unreached_lines(function):
+            return f"no call reached {location(next(iter(lines.values())))}"
+        idle_update = self._trials.evidence[function].idle_update
+        return f"no call changed a row at {location(idle_update.source)}" if idle_update else ""
+
+    def _unreached_lines(self, function: str) -> dict[str, SourceLine]:
+        """Return the first line of each function with unreached writes, by the id that would accept them."""
+        lines: dict[str, SourceLine] = {}
+        evidence = self._trials.evidence[function]
+        # A replay is about one finding, whose calls need not cover the function.
+        for line, name in evidence.unreached if self._workloads or not evidence.has_written else ():
+            lines.setdefault(f"{self._trials.subject.name}.{function}:unreached:{name.strip('<>')}", line)
+        return {id: line for id, line in lines.items() if id not in self._accepted}
 
     def _example_of(self, function: str) -> Call:
         assert self._workloads is not None, "a replay has its calls"
@@ -276,7 +292,7 @@ class Checker:
                 errors.append(finding)
         elif len(workload.calls) == 1 or not plan.points or plan.is_only_delayed:  # others add no new repetition
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
-            for target in targets or [RESULT]:
+            for target in targets or ["connection" if verdict.kind == STALE else RESULT]:
                 id = f"{self._trials.subject.name}.{workload.calls[0].function}:{target}"
                 on_target = replace(verdict, difference=verdict.difference.on(target))
                 self._found.questions.setdefault(id, Finding(on_target, workload, plan, explanation, id))

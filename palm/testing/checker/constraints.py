@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import sys
-import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from random import Random
@@ -45,9 +44,8 @@ def values_from_schema(hint: Any) -> list[Any]:
 
 def find_simplest(strategy: Any, is_wanted: Callable[[Any], bool]) -> Any:
     """Return the simplest wanted value of a Hypothesis strategy."""
-    from hypothesis import HealthCheck, Phase, configuration, find, settings  # slow, and rarely needed
+    from hypothesis import HealthCheck, Phase, find, settings  # slow, and rarely needed
 
-    configuration.set_hypothesis_home_dir(tempfile.gettempdir())
     # Hypothesis would parse every module of the project for constants, which takes seconds and makes nothing simpler.
     if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):
         vars(providers)["is_local_module_file"] = lambda path: False

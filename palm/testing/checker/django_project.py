@@ -19,7 +19,9 @@ import msgspec
 
 from palm.errors import BadRequest
 from palm.runtime.user_code.declarations.rpc import rpc
+from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.user_files import describe_error
+from palm.testing.checker.connections import close_django_connections
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.state import sqlite_files
 from palm.testing.checker.subject import Setup
@@ -42,16 +44,21 @@ def importing_models(load: Callable[[], ModuleType]) -> ModuleType:
     return load()
 
 
+def has_database() -> bool:
+    """Whether Django has been set up with a database."""
+    if not _is_set_up():
+        return False
+    engines = [database.get("ENGINE") for database in import_module("django.conf").settings.DATABASES.values()]
+    return any(engine not in (None, "", "django.db.backends.dummy") for engine in engines)
+
+
 def has_tasks() -> bool:
     """Whether Django has been set up with PALM's task backend."""
-    registry = getattr(sys.modules.get("django.apps"), "apps", None)
-    return registry is not None and registry.ready and registry.is_installed("palm.django")
+    return _is_set_up() and import_module("django.apps").apps.is_installed("palm.django")
 
 
-def close_connections() -> None:
-    """Close the connections of the set-up function, whose database each run replaces."""
-    with suppress(Exception):  # Django is not in use, or has no settings yet
-        sys.modules["django.db"].connections.close_all()
+def _is_set_up() -> bool:
+    return "django.apps" in sys.modules and bool(sys.modules["django.apps"].apps.ready)
 
 
 def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
@@ -112,17 +119,20 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
     settings = import_module("django.conf").settings
     if settings.EMAIL_BACKEND.startswith("django.core.mail."):  # the others would hide the mail
         settings.EMAIL_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
-    close_connections()
+    close_django_connections()
     for connection in connections.all():
         if connection.vendor == "sqlite":
-            name = f"{connection.alias}.sqlite3" if connection.is_in_memory_db() else connection.settings_dict["NAME"]
+            name = connection.settings_dict["NAME"]
+            if not sqlite.path_of(name, is_uri=True):  # each process would have its own
+                name = f"{connection.alias}.sqlite3"
             connection.settings_dict["NAME"] = str(guard.folder / guard.relocate(name, False))
-    signals = import_module("palm.django.tasks_api").signals
+    signals = import_module("palm.django.tasks_api").signals if is_lazy or has_tasks() else None
 
     def prepare(sim: Simulation, *, migrates: bool) -> None:
-        sim.cluster.world.stacks.at_close(close_connections)
-        signals.task_enqueued.connect(receiver := partial(_on_enqueued, sim, guard))
-        sim.cluster.world.stacks.at_close(partial(signals.task_enqueued.disconnect, receiver))
+        sim.cluster.world.stacks.at_close(close_django_connections)
+        if signals is not None:
+            signals.task_enqueued.connect(receiver := partial(_on_enqueued, sim, guard))
+            sim.cluster.world.stacks.at_close(partial(signals.task_enqueued.disconnect, receiver))
         if migrates and connections["default"].vendor == "postgresql":
             sim.postgres(setup=_migrate_default)
         if setup is not None and inspect.iscoroutine(pending := setup(sim)):
@@ -130,14 +140,14 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
         for database in sqlite_files(sim):  # the workers' journal uses connections that the sandbox has not opened
             for suffix in ("", "-journal", "-wal", "-shm"):
                 sim.real_io.versions.ignore(f"{database}{suffix}")
-        close_connections()
+        close_django_connections()
 
     def rehearse(*, migrates: bool) -> None:
         with Simulation() as sim, guard.serving(sim):
             for connection in connections.all():
                 if migrates and connection.vendor == "sqlite":
                     _migrate(connection.alias)
-            close_connections()
+            close_django_connections()
             files = guard.save_files()
             prepare(sim, migrates=migrates)
             start_workers(sim)  # this changes some settings for good, which all runs must see
@@ -149,11 +159,13 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
     except Exception as error:  # whatever a migration or the set-up function raises is shown as one error
         migrates = False
         try:
-            if setup is None:
+            if setup is None and signals is not None:
                 raise
             rehearse(migrates=False)
         except Exception:  # the first error is the likelier cause
             raise BadRequest(f"the database cannot be prepared: {describe_error(error)}") from error
+        if setup is None:  # the server may need no tables
+            guard.refusals.append(f"`migrate` raised {describe_error(error)}")
 
     @wraps(setup or prepare)
     def prepare_with_workers(sim: Simulation) -> None:
@@ -176,7 +188,12 @@ def _backends() -> dict[str, Any]:
 
 
 def _migrate(alias: str) -> None:
-    import_module("django.core.management").call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    translation = import_module("django.utils.translation")
+    translation.deactivate_all()  # or the command loads the catalogs, which Django 2 cannot do on Python 3.11
+    try:
+        import_module("django.core.management").call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    finally:
+        translation.deactivate()
 
 
 def _migrate_default(url: str) -> None:

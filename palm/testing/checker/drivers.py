@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, NoReturn
@@ -107,7 +108,8 @@ def _holder_of(module: Any, path: str) -> tuple[Any, str]:
 
 def _simulated_parameters(url: Callable[[], str], conninfo: str, **options: Any) -> Any:
     to_dict = sys.modules["psycopg.conninfo"].conninfo_to_dict
-    return to_dict(url(), options=to_dict(conninfo, **options).get("options"), hostaddr=LOOPBACK)
+    parameters = to_dict(url(), options=to_dict(conninfo, **options).get("options"), hostaddr=LOOPBACK)
+    return defaultdict(lambda: None, parameters)  # psycopg 3.1 looks up `connect_timeout`
 
 
 def _redirect_psycopg(url: Callable[[], str], psycopg: Any) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from palm.sim.timeline.explain import location
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
-from palm.testing.checker.unreached import Executed, unreached_writes
+from palm.testing.checker.reach.tracing import Executed, Visits
+from palm.testing.checker.reach.unreached import Unreached, unreached_writes
 
 _NO_ROWS = re.compile(r"0 rows|(UPDATE|DELETE|INSERT 0) 0\b")
 
@@ -18,43 +18,45 @@ class Evidence:
 
     Attributes:
         executed: The code that the calls have run, at any depth.
+        has_written: Whether a call has changed any data.
         gaps: The reasons, other than unreached code, why some of what the calls do cannot be checked.
     """
 
     def __init__(self) -> None:
         self.executed: Executed = {}
         self.gaps: list[str] = []
-        self._has_read = self._has_written = False
+        self._has_read = self.has_written = False
         self._idle_update: Step | None = None
+        self._unreached: list[Unreached] | None = None
 
     def add_code(self, executed: Executed, *, is_own: bool) -> None:
         """Add the code of a run. Unless `is_own`, the run had other functions too, and adds only to known code."""
-        for code, offsets in executed.items():
-            if is_own or code in self.executed:
-                self.executed.setdefault(code, set()).update(offsets)
+        for code, visits in executed.items():
+            if (is_own or code in self.executed) and self.executed.setdefault(code, Visits()).add(visits):
+                self._unreached = None
 
     def add_steps(self, steps: Iterable[Step]) -> None:
         for step in steps:
             self._has_read = self._has_read or not step.writes
             has_succeeded = step.is_done and not step.outcome.startswith(("raised", "error"))
-            if step.writes and has_succeeded and not self._has_written and _is_about_data(step):
+            if step.writes and has_succeeded and not self.has_written and _is_about_data(step):
                 # SQLite counts the rows of a statement with RETURNING only as they are fetched.
                 if not _NO_ROWS.match(step.outcome) or "RETURNING" in str(step.statements).upper():
-                    self._has_written = True
+                    self.has_written, self._unreached = True, None
                 elif self._has_read and step.description.upper().startswith("UPDATE"):
                     self._idle_update = step
 
-    def unreached(self, *, has_examples: bool) -> str:
-        """Describe a write that no call has made, if there is one. An example that writes is the user's choice of
-        the path to check.
-        """
-        if self._has_written and has_examples:
-            return ""
-        if lines := unreached_writes(self.executed, in_handlers=not self._has_written, only_evident=has_examples):
-            return f"no call reached {location(lines[0])}"
-        if self._idle_update is not None and not self._has_written:
-            return f"no call changed a row at {location(self._idle_update.source)}"
-        return ""
+    @property
+    def unreached(self) -> list[Unreached]:
+        """The code that may write, and that no call has reached."""
+        if self._unreached is None:
+            self._unreached = unreached_writes(self.executed, in_handlers=not self.has_written)
+        return self._unreached
+
+    @property
+    def idle_update(self) -> Step | None:
+        """An UPDATE that has matched no row, if nothing else was written either."""
+        return None if self.has_written else self._idle_update
 
 
 def _is_about_data(step: Step) -> bool:

@@ -9,27 +9,29 @@ from __future__ import annotations
 import _posixsubprocess
 import os
 import re
-import shutil
 import sqlite3
 import sys
 import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 from urllib.parse import quote, urlsplit
 
+from hypothesis.configuration import set_hypothesis_home_dir
+
 from palm.sim.services.postgres import backend, server
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.filesystem import sqlite
+from palm.sim.user_code.filesystem import reads, sqlite
 from palm.sim.user_code.filesystem.files import path_in_folder
-from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker.drivers import patch_drivers
+from palm.testing.checker.run_files import OpenDatabase, RunFiles
 from palm.testing.simulate import Simulation
 
 _NETWORK_EVENTS = {
@@ -72,22 +74,23 @@ class Guard:
 
     Attributes:
         folder: The working directory of every run.
-        scratch: A folder for temporary files.
         refusals: What the guard has refused during the import or the current run, even if the code caught the error.
     """
 
     def __init__(self) -> None:
-        self.folder, self.scratch, self._initial = (create_run_folder(self) for _ in range(3))
+        self._files = RunFiles()
+        self.folder = self._files.folder
         self.refusals: list[str] = []
         self._sim: Simulation | None = None
         self._lifted_in: int | None = None
         self._real_connect = sqlite3.connect
         sys.pycache_prefix = sys.pycache_prefix and os.path.abspath(sys.pycache_prefix)
         os.chdir(self.folder)
-        tempfile.tempdir = os.environ["TMPDIR"] = str(self.scratch)
+        tempfile.tempdir = os.environ["TMPDIR"] = str(self._files.temporary)
+        set_hypothesis_home_dir(self._files.scratch)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]
-        sqlite.relocate = self.relocate
+        sqlite.relocate, reads.are_reported = self.relocate, True
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")
@@ -95,23 +98,17 @@ class Guard:
         sys.addaudithook(self._on_event)
 
     def save_files(self) -> Path:
-        """Return a copy of the folder as it is now."""
-        self._copy(self.folder, copy := Path(tempfile.mkdtemp(dir=self.scratch)))
-        return copy
+        """Return a copy of the run's files as they are now."""
+        with self.lifted():  # setting the times of a link looks like changing its target
+            return self._files.save()
 
     def keep_files(self, saved: Path | None = None) -> None:
-        """Make every run start with the files that were saved, or else with those that the folder has now."""
-        self._copy(saved or self.folder, self._initial)
+        """Make every run start with the files that were saved, or else with the present ones."""
+        self._files.keep(saved or self.save_files())
 
     def reset_files(self) -> None:
-        for path in self.folder.iterdir():
-            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-        self._copy(self._initial, self.folder)
-        os.chdir(self.folder)
-
-    def _copy(self, source: Path, target: Path) -> None:
-        with self.lifted():  # setting the times of a link looks like changing its target
-            shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+        with self.lifted():
+            self._files.reset()
 
     @contextmanager
     def serving(self, sim: Simulation) -> Iterator[None]:
@@ -156,11 +153,8 @@ class Guard:
     def _check_path(self, path: str | Path, *, follows_link: bool = True) -> None:
         parent, name = os.path.split(path)
         real = os.path.realpath(path) if follows_link else os.path.join(os.path.realpath(parent), name)
-        if not self._is_inside(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
+        if not self._files.contains(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
             self._refuse_unless_own(f"write to {path}, outside the run's folder: use a relative path")
-
-    def _is_inside(self, path: str) -> bool:
-        return f"{path}/".startswith((f"{self.folder}/", f"{self.scratch}/", f"{self._initial}/"))
 
     def _refuse_unless_own(self, action: str) -> None:
         """Allow only the command's output, Python's bytecode, and the management of the simulator's PostgreSQL."""
@@ -194,24 +188,31 @@ class Guard:
     def relocate(self, database: Any, is_uri: bool) -> Any:
         """Replace an SQLite database outside the folder with one inside it."""
         path = sqlite.path_of(database, is_uri)
-        if not path or self._is_inside(path):
+        if not path or self._files.contains(path):
             return database
         inside = self.folder / quote(path, safe="")[-200:]
         name = os.fsdecode(database)
         return f"{inside.as_uri()}?{urlsplit(name).query}" if is_uri and name.startswith("file:") else inside
 
     def _connect_sqlite(self, database: Any, *args: Any, **options: Any) -> sqlite3.Connection:
-        connection: sqlite3.Connection = self._real_connect(
-            self.relocate(database, options.get("uri", False)), *args, **options
-        )
-        connection.set_authorizer(self._authorize)
+        is_uri = options.get("uri", False)
+        database = self.relocate(database, is_uri)
+        connection: sqlite3.Connection = self._real_connect(database, *args, **options)
+        entry = OpenDatabase(connection, Path(path := sqlite.path_of(database, is_uri)))
+        is_kept = bool(path) and sandbox.running_process() is None
+        if is_kept:
+            self._files.open_databases.add(entry)
+        connection.set_authorizer(partial(self._authorize, entry if is_kept else None))
         return connection
 
-    def _authorize(self, action: int, name: str | None, *others: object) -> int:
-        """Refuse ATTACH and VACUUM INTO for files outside the folder. A bound parameter has no name yet."""
+    def _authorize(self, entry: OpenDatabase | None, action: int, name: str | None, *others: object) -> int:
+        """Refuse ATTACH and VACUUM INTO for files outside the folder. A bound parameter has no name yet.
+
+        `entry` is an argument only so that it lives as long as the connection.
+        """
         if action != sqlite3.SQLITE_ATTACH:
             return sqlite3.SQLITE_OK
-        if name is not None and self._is_inside(sqlite.path_of(name, is_uri=True) or str(self.folder)):
+        if name is not None and self._files.contains(sqlite.path_of(name, is_uri=True) or str(self.folder)):
             return sqlite3.SQLITE_OK
         self.refusals.append(f"refused to attach the database {name or '?'}: name a file in the run's folder")
         return sqlite3.SQLITE_DENY

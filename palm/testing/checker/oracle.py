@@ -14,15 +14,16 @@ from palm.sim.timeline.races import likeliest_race
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.error_ids import error_id
+from palm.testing.checker.frameworks import own_lines
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
-from palm.testing.checker.unreached import own_lines
 from palm.testing.explorer.injector import Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
 
 RACE, LOST, EXCEPTION, HANG, REPEATED = "race", "lost effect", "new exception", "hang", "repeated effect"
+STALE = "stale connection"
 
 CONFIRMING_STARTS_S = {2: 353, 3: 787, 4: 1_499}
 """The further seeds with which the serial orders run before an error is reported, to reveal rarer random values, and
@@ -55,7 +56,7 @@ class Verdict:
 
     @property
     def is_error(self) -> bool:
-        return self.kind != REPEATED
+        return self.kind not in (REPEATED, STALE)
 
 
 class Oracle:
@@ -96,6 +97,8 @@ class Oracle:
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
         with self._trials.settling():
             verdict = self._settle(trial, has_fault)
+        if verdict is None and trial.stale_connection:
+            verdict = Verdict(STALE, trial, Difference(Counter(), Counter()), trial.stale_connection)
         self.doubt = earlier_doubt or self._hidden_race(trial)
         if verdict is not None and verdict.id in self._accepted and verdict.kind != HANG:
             self._serial.append(verdict.trial)
@@ -196,6 +199,9 @@ class Oracle:
             self._is_confirmed = True
             patient = replace(_SERIAL, is_patient=True)
             self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
+            if len(self._workload.calls) > 1 and not any(map(_has_background_work, self._plain)):
+                hurried = replace(_SERIAL, is_hurried=True)
+                self._serial += [self._run_serially(order, Plan(0), hurried) for order in self._orders]
             for seed, start_s in CONFIRMING_STARTS_S.items():
                 self._learn_masks(seed, replace(_SERIAL, start_s=start_s))
 
@@ -288,6 +294,13 @@ class Oracle:
 
 def _is_error(verdict: Verdict | None) -> bool:
     return verdict is not None and verdict.is_error
+
+
+def _has_background_work(trial: Trial) -> bool:
+    """Whether something may still run when a call has returned, and so could race with the next call."""
+    began_ns = min((one.began_ns for one in trial.executions), default=0)
+    steps = [step for step in trial.run.timeline.steps if step.at_ns >= began_ns and (step.source or step.stack)]
+    return any(map(is_task, trial.executions)) or any(step.is_in_background for step in steps)
 
 
 def _sure_writes(execution: Execution) -> set[Hashable]:

@@ -9,14 +9,17 @@ from __future__ import annotations
 import json
 import re
 import sqlite3
+import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from palm.sim.services.postgres.server import NAME, shared_server
 from palm.sim.services.postgres.wire import Wire, startup_message
+from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
 from palm.tasks.names import task_name
 from palm.tasks.records import parse_queue
 from palm.testing.checker.calls import leaves, parse
@@ -81,7 +84,7 @@ def offset_sequences(sim: Simulation, first: int) -> None:
 
 
 def sqlite_files(sim: Simulation) -> list[Path]:
-    return [path for path in _paths(sim) if path.read_bytes().startswith(_SQLITE_HEADER)]
+    return [path for path in file_paths(sim) if path.read_bytes().startswith(_SQLITE_HEADER)]
 
 
 def row_id_of(database: sqlite3.Connection, table: str) -> str:
@@ -101,20 +104,20 @@ def waiting_tasks(sim: Simulation) -> list[str]:
     return sorted(name for name, count in attempts.items() if not count)
 
 
-def _paths(sim: Simulation) -> list[Path]:
-    paths = sorted(sim.folder.rglob("*"))
+def file_paths(sim: Simulation) -> list[Path]:
+    paths = sorted([*sim.folder.rglob("*"), *Path(tempfile.gettempdir()).rglob("*")])
     return [
         path for path in paths if path.is_file() and not path.is_symlink() and not path.name.endswith(_IGNORED_FILES)
     ]
 
 
 def _files(sim: Simulation) -> Iterator[Fact]:
-    for path in _paths(sim):
+    for path in file_paths(sim):
         content = path.read_bytes()
         if content.startswith(_SQLITE_HEADER):
             yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
         else:
-            name = str(path.relative_to(sim.folder))
+            name = name_in_run_folder(str(path)) or str(path)
             yield from (Fact.of("file", name, parse(line)) for line in content.splitlines())
 
 
@@ -154,29 +157,33 @@ def _postgres(sim: Simulation) -> Iterator[Fact]:
 def _redis(sim: Simulation) -> Iterator[Fact]:
     for server in sim.services.redis.values():
         for number in list(server.data.dbs):
-            client = server.client(db=number)
-            for key in sorted(client.keys()):
-                place, expires = key.decode(errors="backslashreplace"), client.pttl(key) >= 0
-                yield from (Fact.of("redis", place, item, expires=expires) for item in _redis_items(client, key))
+            execute = partial(server.execute, number)
+            for key in sorted(execute("KEYS", "*")):
+                place, expires = key.decode(errors="backslashreplace"), execute("PTTL", key) >= 0
+                yield from (Fact.of("redis", place, item, expires=expires) for item in _redis_items(execute, key))
 
 
-def _redis_items(client: Any, key: bytes) -> list[Any]:
-    def as_dict(fields: dict[bytes, bytes]) -> dict[str, Any]:
-        return {str(parse(name)): parse(value) for name, value in fields.items()}
+def _redis_items(execute: Callable[..., Any], key: bytes) -> list[Any]:
+    def pairs(reply: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        return zip(reply[::2], reply[1::2], strict=True)
 
-    match client.type(key):
+    def as_dict(reply: list[bytes]) -> dict[str, Any]:
+        return {str(parse(name)): parse(value) for name, value in pairs(reply)}
+
+    match execute("TYPE", key):
         case b"string":
-            return [parse(client.get(key))]
+            return [parse(execute("GET", key))]
         case b"list":
-            return [parse(item) for item in client.lrange(key, 0, -1)]
+            return [parse(item) for item in execute("LRANGE", key, 0, -1)]
         case b"set":
-            return [parse(item) for item in sorted(client.smembers(key))]
+            return [parse(item) for item in sorted(execute("SMEMBERS", key))]
         case b"hash":
-            return [{"field": name, "value": value} for name, value in as_dict(client.hgetall(key)).items()]
+            return [{"field": name, "value": value} for name, value in as_dict(execute("HGETALL", key)).items()]
         case b"zset":
-            return [{"member": parse(item), "score": score} for item, score in client.zscan_iter(key)]
+            members = pairs(execute("ZRANGE", key, 0, -1, "WITHSCORES"))
+            return [{"member": parse(item), "score": float(score)} for item, score in members]
         case b"stream":
-            return [as_dict(fields) for _, fields in client.xrange(key)]
+            return [as_dict(fields) for _, fields in execute("XRANGE", key, "-", "+")]
     return []
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from palm import errors
@@ -24,13 +26,15 @@ from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
 from palm.tasks.states import IS_FINISHED
 from palm.testing.checker.calls import Call, Workload, parse
+from palm.testing.checker.connections import SetupConnections
 from palm.testing.checker.django_project import start_workers
 from palm.testing.checker.evidence import Evidence
 from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
-from palm.testing.checker.state import RESULT, Fact, offset_sequences, read_state, waiting_tasks
+from palm.testing.checker.library_state import LibraryState
+from palm.testing.checker.reach.tracing import Executed, tracing
+from palm.testing.checker.state import RESULT, Fact, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
-from palm.testing.checker.unreached import Executed, tracing
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits
 from palm.testing.explorer.module_state import ModuleState
@@ -46,6 +50,7 @@ FREE_RUNS = 2
 """The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
 EXIT = "process exit"
 """The error of a call that has failed because the server ended its own process."""
+_CLOSED_CONNECTION = re.compile(r"(?i)(connection|cursor) (is|already|was) (closed|lost)|can't reconnect until")
 _POLL_S = 0.05
 _RESTART_AFTER_S = 1
 
@@ -79,6 +84,7 @@ class Script:
         is_slow: Whether functions take longer and calls are further apart, which changes times and durations.
         start_s: The time at which the run begins, which changes times that are stored with a coarse resolution.
         defers_tasks: Whether tasks start only after the last call, in their order.
+        is_hurried: Whether each call follows the last at once, as a call that has waited for a lock does.
         is_patient: Whether to wait long for background work, and before a retry.
         must_retry: Selects the answers after which the caller tries once more.
         has_tasks: Whether the calls are known to enqueue tasks, which must be able to start at once.
@@ -90,6 +96,7 @@ class Script:
     is_slow: bool = False
     start_s: int = 0
     defers_tasks: bool = False
+    is_hurried: bool = False
     is_patient: bool = False
     must_retry: Callable[[Answer], bool] = lambda answer: False
     has_tasks: bool = False
@@ -106,8 +113,10 @@ class Trial:
         first_answers: The answers to the concurrent calls, before any retry.
         executions: The functions that ran after `before`, including tasks.
         exit: The line at which the server first ended its own process, if it did.
+        stale_connection: The error of an instance that kept a connection which a fault had closed, until a restart.
         problem: Why the run shows nothing about the server, such as a call that the simulator refused.
         executed: The code that the calls ran, if they were traced.
+        files: The names of the files, including empty ones, of which `state` shows nothing.
         waiting_tasks: The names of the tasks that never started.
         advances: The ids of the script's `advanced` source.
     """
@@ -119,8 +128,10 @@ class Trial:
     state: list[Fact] = field(default_factory=list)
     executions: list[Execution] = field(default_factory=list)
     exit: str = ""
+    stale_connection: str = ""
     problem: str = ""
     executed: Executed = field(default_factory=dict)
+    files: set[Path] = field(default_factory=set)
     waiting_tasks: list[str] = field(default_factory=list)
     redis_urls: tuple[str, ...] = ()
     advances: list[Advance] = field(default_factory=list)
@@ -151,7 +162,10 @@ class Trials:
         self._budget_s, self._max_runs = budget_s, max_runs
         self._began_s = cpu_time_s()
         self._serial: dict[tuple[Workload, Plan, Script], Trial] = {}
+        self._connections = SetupConnections()
+        self._connections.close()
         self._modules = ModuleState(None)
+        self._libraries = LibraryState(self._modules.globals)
         if module := sys.modules.get(getattr(subject.setup, "__module__", "")):
             self._modules.watch(module)
 
@@ -185,6 +199,17 @@ class Trials:
         if self.runs >= FREE_RUNS and is_spent:
             raise OutOfBudget
         self.before_run()
+        trial = self._simulate(workload, plan, script)
+        while self._libraries.separate_used(code.co_filename for code in trial.executed):
+            trial = self._simulate(workload, plan, script)
+        self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
+        self.runs += 1
+        if self.runs <= FREE_RUNS:
+            self._began_s = cpu_time_s()
+        gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
+        return trial
+
+    def _simulate(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         trial = Trial()
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
@@ -192,16 +217,17 @@ class Trials:
                 sim.cluster.world.affinity_uses = None
             with self._guard.serving(sim):
                 try:
-                    _Caller(self.subject, sim, trial, script).run(workload, plan.seed)
+                    _Caller(self.subject, sim, trial, script).run(workload, plan)
                 finally:
+                    self._connections.close()
                     refused = [*self._guard.refusals, *refused_in(sim.cluster.world.kernel)]
                     trial.problem = str(refused[0]) if refused else ""
 
         runner = Runner(body, lambda sim: nullcontext({}), self._modules, {}, restores_files=False)
         # Without a known duration, the runner also looks for I/O from C, which is slow.
-        trial.run = run = runner.run(
-            plan, Limits(MIN_HANG_CPU_S, 0 if self.runs >= FREE_RUNS else None, must_start=True)
-        )
+        limits = Limits(MIN_HANG_CPU_S, 0 if self.runs >= FREE_RUNS else None, must_start=True)
+        with self._libraries.watching():
+            trial.run = run = runner.run(plan, limits)
         unseen = [effect.text for effect in run.unseen if effect.is_external]
         if unseen:
             raise errors.HarnessError(f"stopped, because the server reached outside the simulation: {unseen[0]}")
@@ -211,11 +237,6 @@ class Trials:
             trial.problem = trial.problem or f"the process exits at {trial.exit}"
         # One line of the user's can lead to many operations in a helper or a library.
         run.opportunities = [one._replace(site=(one.site, one.step.stack)) for one in run.opportunities]
-        self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
-        self.runs += 1
-        if self.runs <= FREE_RUNS:
-            self._began_s = cpu_time_s()
-        gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
         return trial
 
     def _add_evidence(self, functions: Sequence[str], trial: Trial, *, is_plain: bool) -> None:
@@ -240,30 +261,34 @@ class _Caller:
     def __init__(self, subject: Subject, sim: Simulation, trial: Trial, script: Script) -> None:
         self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
         self._client: AsyncClient
+        self._has_dropped_connection = False
 
-    def run(self, workload: Workload, seed: int) -> None:
+    def run(self, workload: Workload, plan: Plan) -> None:
         sim, trial, script = self._sim, self._trial, self._script
+        self._has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
         injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
         self._start()
         for call in workload.before:
             trial.before += self._call_all([call])
-        offset_sequences(sim, 1_000_000 * (1 + seed % 1000))
+        offset_sequences(sim, 1_000_000 * (1 + plan.seed % 1000))
         if script.advanced is not None:
             trial.advances = advance(script.advanced, sim, self._subject.name)
         waiting_before = waiting_tasks(sim) if script.is_serial else []
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
+        settles_last = script.defers_tasks or script.is_hurried
         try:
             with tracing(trial.executed) if script.is_traced else nullcontext():
                 for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
-                    trial.first_answers += self._call_all(calls, settles=not script.defers_tasks)
-                if script.defers_tasks:
+                    trial.first_answers += self._call_all(calls, settles=not settles_last)
+                if settles_last:
                     self._settle()
                 trial.answers = [self._retried(answer) for answer in trial.first_answers]
         finally:
             trial.executions = sim.timeline.executions[first:]
         trial.state = read_state(sim)
         if script.is_serial:
+            trial.files = set(file_paths(sim))
             trial.waiting_tasks = [name for name in waiting_tasks(sim) if name not in waiting_before]
             servers = sim.services.redis.items()
             trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)
@@ -298,7 +323,15 @@ class _Caller:
             return answer
         if self._script.is_patient and self._is_idle_for(PATIENT_WAIT_S):  # or the wait could not be skipped
             self._sim.run(LONGEST_WAIT_S)
-        return self._call_all([answer.call])[0]
+        [retried] = self._call_all([answer.call])
+        if retried.error and _CLOSED_CONNECTION.search(retried.value) and self._has_dropped_connection:
+            # This would hide what the retry does on a working instance.
+            self._trial.stale_connection = f"{retried.error}: {retried.value}"
+            for instance in list(self._sim.cluster.instances[self._subject.name]):
+                self._sim.restart(instance.name)
+            self._sim.let_servers_start()
+            [retried] = self._call_all([answer.call])
+        return retried
 
     def _call_all(self, calls: Sequence[Call], *, settles: bool = True) -> list[Answer]:
         async def gather() -> list[Answer]:

@@ -19,9 +19,9 @@ from palm.sim.timeline.targets import targets_of
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.frameworks import own_lines
 from palm.testing.checker.generated_ids import sources_in
 from palm.testing.checker.trials import Script, Trial, Trials, is_task
-from palm.testing.checker.unreached import own_lines
 from palm.testing.explorer.plan import Plan
 
 MAX_DEPTH = 3
@@ -151,6 +151,8 @@ class Workloads:
                     workload = Workload(case.before, tuple(sorted((call, partner))))
                     yield Ranked(rank + (0.5 if partner.function == function else 0.25), workload, False)
                     yield Ranked(rank + 4, workload, True)
+                    if partner.function != function:
+                        yield Ranked(rank + 5, Workload(case.before, tuple(sorted((call, call, partner)))), False)
 
     def _run(self, before: tuple[Call, ...], calls: Sequence[Call]) -> Trial:
         return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True, is_traced=True))
@@ -198,10 +200,11 @@ class Workloads:
         counters = sources_in(trial.effects, ())  # raising a counter is no other path than creating it
         replaced = [fact for fact in old - new if not any(counter.is_stored_as(fact) for counter in counters)]
         changes = tuple(frozenset(fact.kind for fact in facts) for facts in (replaced, new - old))
-        path = call.function, answer.error, changes, tuple(map(_path_of, trial.executions))
+        file_changes = bool(base.files - trial.files), bool(trial.files - base.files)
+        path = call.function, answer.error, changes, file_changes, tuple(map(_path_of, trial.executions))
         if path not in self._paths or (call in self._examples and all(case.call != call for case in self.cases)):
             self._paths.add(path)
-            self.cases.append(Case(before, call, trial, known, old != new))
+            self.cases.append(Case(before, call, trial, known, old != new or any(file_changes)))
 
     def _probe_limit(self, case: Case) -> None:
         """Repeat a call until the function takes another path, and add the case in which one place is left."""

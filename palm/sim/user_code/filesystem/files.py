@@ -17,6 +17,7 @@ import os
 import shutil
 import stat
 import sys
+import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -131,7 +132,7 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         open_it = partial(real, file, mode, buffering, encoding, errors, newline, closefd, opener)
         writes = not set(mode).isdisjoint("wax+")
-        if current_environment() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
+        if current_environment() is None or _is_opened_by_logging():
             if writes:
                 _note_change_by_test(file)
             return open_it()
@@ -147,6 +148,11 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         return _watched(opened, name, buffering, newline) if writes else opened
 
     return open
+
+
+def _is_opened_by_logging() -> bool:
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return next((name for name in callers if not name.startswith(__package__)), "").startswith("logging")
 
 
 def _watched(opened: Any, name: str, buffering: int, newline: str | None) -> Any:

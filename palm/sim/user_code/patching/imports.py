@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
@@ -28,7 +28,7 @@ class Imports(MetaPathFinder):
     the finders that follow it in `sys.meta_path`.
     """
 
-    def __init__(self, names: Collection[str], load: LoadNamed, load_in_c: Load, load_users: LoadNamed) -> None:
+    def __init__(self, names: Container[str], load: LoadNamed, load_in_c: Load, load_users: LoadNamed) -> None:
         self._load_users = load_users
         self._names = names
         self._load = load

@@ -48,8 +48,7 @@ class Copies:
             return getattr(self._own(value.__self__), value.__name__)
         if kind in (staticmethod, classmethod) and is_cache(value.__func__):
             return kind(self._own(value.__func__))
-        is_copied = kind in _COPIED or kind.__module__ == "cimpl" or _is_small_array(value)
-        if not is_copied or id(value) in self._shared or id(value) in self._in_libraries:
+        if not is_copied(value) or id(value) in self._shared or id(value) in self._in_libraries:
             return value
         if id(value) not in self._copies:
             self._copies[id(value)] = self._copy(value)
@@ -75,6 +74,11 @@ class Copies:
             return self._own(value.connection).cursor() if kind is sqlite3.Cursor else _reopen(value)
         except sqlite3.ProgrammingError:  # it is closed
             return value
+
+
+def is_copied(value: object) -> bool:
+    """Whether each process needs a copy of a value."""
+    return type(value) in _COPIED or type(value).__module__ == "cimpl" or _is_small_array(value)
 
 
 class _KafkaClient:
@@ -121,7 +125,11 @@ def engine_class() -> type | None:
     return getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None)
 
 
+def is_peewee_database(value: object) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get("peewee"), "Database", ()))
+
+
 def replace_pool(engine: Any) -> None:
     """Make an engine open its own connections, as SQLAlchemy advises after a fork."""
     if engine.dialect.name != "sqlite" or engine.url.database not in (None, "", ":memory:"):
-        engine.dispose(close=False)
+        engine.pool = engine.pool.recreate()  # `dispose(close=False)` needs SQLAlchemy 1.4.33

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import _threading_local
+import gc
 import sys
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -99,6 +101,8 @@ def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
         referents.append(value.__func__)
     elif kind is property:
         referents.append(value.fget)
+    elif kind is ContextVar:
+        referents += gc.get_referents(value)  # its default
     elif kind is partial:
         referents += [value.func, value.args, value.keywords]
     with suppress(AttributeError):
@@ -164,16 +168,20 @@ def _write_slot(owner: object, slot: Any, contents: Contents) -> None:
         slot.__delete__(owner)
 
 
+is_separated: Callable[[str], bool] = lambda file: False  # noqa: E731  # `palm check` replaces it
+"""Whether each process can have its own state of the library module in a file."""
+
 _scan = ModuleScan()
 _library_globals: dict[int, object] = {}
 
 
 def library_globals() -> Container[int]:
-    """Return the ids of the objects that are global variables of libraries, such as `django.conf.settings`."""
+    """Return the ids of the objects that are shared global variables of libraries, such as `django.conf.settings`."""
     for name in _scan.new_names():
         _scan.known.add(name)
         module = sys.modules.get(name)
         names = vars(module) if issubclass(type(module), ModuleType) else {}
-        if not is_user_file(names.get("__file__") or "<none>"):
+        file = names.get("__file__") or "<none>"
+        if not is_user_file(file) and not is_separated(file):
             _library_globals.update((id(value), value) for value in list(names.values()) if type(value) not in _ATOMS)
     return _library_globals

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import sys
 from abc import ABCMeta
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import compress
 from operator import is_not
 from random import Random
@@ -18,7 +19,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.concurrency.unwinding import user_code_allowed
-from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache, replace_pool
+from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache, is_peewee_database, replace_pool
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
@@ -109,11 +110,16 @@ class ProcessGlobals:
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
         """Run an import, which happens only once, and apply its changes to all processes and later runs."""
-        process = self._current
-        self.switch_to(None)
-        before, added = list(self._save()), list[Any]()
-        try:
+        with self.changing_all() as added:
             load()
+        self.watch([module], added)
+
+    @contextmanager
+    def changing_all(self) -> Iterator[list[Any]]:
+        """Apply the changes of the `with` block to all processes and later runs. Yields a list for the new contents."""
+        with self.outside_processes():
+            before, added = list(self._save()), list[Any]()
+            yield added
             self.switch_to(None)
             for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
                 if new is not old:
@@ -122,9 +128,20 @@ class ProcessGlobals:
                     for saved in self._saved.values():
                         if index < len(saved):
                             saved[index] = new
-            self.watch([module], added)
+
+    @contextmanager
+    def outside_processes(self) -> Iterator[None]:
+        process = self._current
+        self.switch_to(None)
+        try:
+            yield
         finally:
             self.switch_to(process)
+
+    def changed_parts(self) -> list[int]:
+        """Return the indexes of the parts that `reset` would change."""
+        initial = dict(self._initial)
+        return [index for index, part in enumerate(self.parts) if not is_same(part.read(), initial[part])]
 
     def reset(self) -> None:
         """Forget all processes, and restore the state that the modules had when they were first watched."""
@@ -153,6 +170,8 @@ class ProcessGlobals:
                 continue
             if type(value) is engine:
                 self._engines.append(value)
+                continue
+            if is_peewee_database(value):  # a search from the module finds it, and gives each process its own lock
                 continue
             self._seen[id(value)] = value
             self._shared.add(id(value))

@@ -1,0 +1,33 @@
+"""Tells the drivers and frameworks through which servers do their I/O from the libraries that are checked with them."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+
+from palm.sim.timeline.model import Step
+from palm.sim.user_code.origin import SourceLine
+from palm.sim.user_code.user_files import TOOLS, is_library
+
+_NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg boto3 botocore django django_tasks dns
+    fakeredis google greenlet grpc h11 httpcore httpx jinja2 lupa msgspec numpy opentelemetry pandas peewee psutil
+    psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis requests s3transfer
+    sortedcontainers sqlalchemy sqlmodel structlog typing_extensions urllib3 zmq"""
+FRAMEWORKS = TOOLS | frozenset(_NAMES.split())
+"""The libraries that are not traced, because any use of them skips most of their code. Their globals stay shared."""
+
+
+@cache
+def is_framework(file: str) -> bool:
+    folder = max((folder for folder in sys.path if file.startswith(f"{folder}/")), key=len, default="")
+    package = file[len(folder) + 1 :].partition("/")[0].removesuffix(".py")
+    return is_library(file) and package in FRAMEWORKS
+
+
+def is_ordinary_library(file: str) -> bool:
+    return is_library(file) and not is_framework(file)
+
+
+def own_lines(step: Step) -> tuple[SourceLine | None, ...]:
+    """Return the place of a step, without the lines of frameworks, which differ between a first use and later ones."""
+    return step.source, *(line for line in step.stack if not is_framework(line.file))

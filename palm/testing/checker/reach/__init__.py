@@ -1,0 +1,1 @@
+"""Works out which of a function's possible writes its calls have reached."""
