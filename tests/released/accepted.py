@@ -95,6 +95,16 @@ NEIGHBOUR_DECIDES_NO_FATE = Difference(
     "0.5.0 failed an `at_most_once` task with `FateUnknown` if another task crashed the process that they shared.",
     (f"{_CONTRACT}::test_neighbours_run_once_beside_timeouts_cancellations_and_a_held_gil_and_outlast_crashes",),
 )
+TASK_IS_NO_JOB = Difference(
+    "a running task is not among the running jobs",
+    "0.4.0 listed the internal job with which a worker sent tasks to itself, as if a client had submitted it.",
+    ("tests/tasks/test_dispatch.py::test_long_task_is_not_mistaken_for_a_nested_call_of_its_server",),
+)
+PACKAGED_ETCD_IS_USED = Difference(
+    "a scenario on real processes finds the etcd of the `dev` extra",
+    "0.4.0 refused to run, and asked for etcd, although it was installed.",
+    ("tests/cli/test_simulate.py::test_real_world_without_etcd_says_what_to_install",),
+)
 
 ACCEPTED = (
     FINISHES_WORK,
@@ -110,4 +120,6 @@ ACCEPTED = (
     MANY_FUNCTIONS,
     CHECKED_NEEDS_EVIDENCE,
     NEIGHBOUR_DECIDES_NO_FATE,
+    TASK_IS_NO_JOB,
+    PACKAGED_ETCD_IS_USED,
 )

@@ -29,8 +29,10 @@ NOT_BEHAVIOUR = (
 
 REWRITTEN = [id for difference in ACCEPTED for id in difference.rewritten_tests]
 
-METRICS_PAGE = "docs/monitoring.md"
-"""A released test requires that this page lists exactly the package's metrics, so it is replaced with the package."""
+KNOWS_INTERNALS = (
+    "b3be1ae2 tests/client/test_signals.py::test_handler_that_raises_between_functions_fails_no_message",
+)
+"""The tests that name PALM's functions in a way that `public_only.py` cannot see."""
 
 DJANGO_PROJECT = "tests/django/project/"
 """One released test runs the tests of this folder in a pytest process of its own."""
@@ -49,14 +51,15 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
         folder = Path(name)
         extract(release, folder)
         configure_django_project(folder)
+        allow_new_metrics(folder)
         shutil.rmtree(folder / "palm")
         shutil.copytree(ROOT / "palm", folder / "palm")
-        shutil.copy(ROOT / METRICS_PAGE, folder / METRICS_PAGE)
         failed = [test for test in failed_tests(folder, options) if not is_accepted(test)]
+        failed = [test for test in failed if f"{release} {test}" not in KNOWS_INTERNALS]
         if not failed:
             return []
         shutil.rmtree(folder / "palm")
-        extract(RELEASES[max(RELEASES.index(release), OLDEST_JUDGE)], folder, "palm", METRICS_PAGE)
+        extract(RELEASES[max(RELEASES.index(release), OLDEST_JUDGE)], folder, "palm")
         (only := folder / "only.txt").write_text("\n".join(failed))
         failed_before = failed_tests(folder, options, PALM_ONLY_TESTS=str(only))
         return [test for test in failed if test not in failed_before]
@@ -68,6 +71,12 @@ def configure_django_project(folder: Path) -> None:
         rewritten = [id for id in REWRITTEN if id.startswith(DJANGO_PROJECT)]
         deselect = "".join(f" --deselect={id.removeprefix(DJANGO_PROJECT)}" for id in rewritten)
         settings.write_text(f"{settings.read_text()}addopts = -p public_only{deselect}\n")
+
+
+def allow_new_metrics(folder: Path) -> None:
+    """Require the metrics that the release's manual lists, instead of exactly those."""
+    if (test := folder / "tests/gateway/test_prometheus.py").exists():
+        test.write_text(test.read_text().replace(".read_text())) == exported", ".read_text())) <= exported"))
 
 
 def extract(release: str, folder: Path, *paths: str) -> None:

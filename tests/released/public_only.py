@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import importlib
 import os
 import re
 from contextlib import suppress
@@ -42,6 +43,8 @@ def _import_or_placeholder(name, globals=None, locals=None, fromlist=(), level=0
 
 
 def _get_or_mock(module: object, name: str) -> object:
+    if module is None and name == "EPOCH_NS":  # helpers of public tests read the simulated clock with it
+        module = importlib.import_module("palm.sim.user_code.system.import_time")
     return getattr(module, name) if hasattr(module, name) else MagicMock(name=f"moved internal {name}")
 
 
