@@ -345,6 +345,8 @@ def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:
     for name in request.query:
         if name not in conditions and get_close_matches(name.lower(), _CONDITIONS, cutoff=0.8):
             raise BadRequest(f"unknown query parameter {name!r:.80}; similar ones here are {', '.join(conditions)}")
+    if request_params.AFFINITY in request.headers:
+        raise BadRequest("a task cannot have affinity, because any instance may claim it: use /call or /stream")
     keep = _seconds(request, "keep")
     return {"priority": request_params.priority(request)} | ({} if keep is None else {"keep": keep})
 

@@ -97,6 +97,8 @@ public class Caller {
                 print(-1, error);
             }
             output.println(job.ledger());
+        } catch (PalmException.BadRequest refused) {
+            print(-1, refused);
         }
     }
 

@@ -25,16 +25,19 @@ async function serve(socket) {
   const print = (index, value) => socket.write(`${index} ${value ?? null}\n`);
 
   if (mode === "job") {
-    const job = client.job(route, lines, options);
+    let job;
     try {
+      job = client.job(route, lines, options);
       for await (const result of job) {
         print(result.message, result.error ?? result.text());
       }
     } catch (error) {
       print(-1, error);
     }
-    const counts = Object.entries(job.ledger).map(([name, count]) => `${name}=${count}`);
-    socket.write(`Ledger[${counts.join(", ")}]\n`);
+    if (job) {
+      const counts = Object.entries(job.ledger).map(([name, count]) => `${name}=${count}`);
+      socket.write(`Ledger[${counts.join(", ")}]\n`);
+    }
   } else if (mode === "calls") {
     const calls = [];
     for await (const line of lines) {

@@ -84,6 +84,10 @@ public final class Palm {
         return call(route, payload, returns, timeout, headers, null);
     }
 
+    public static <T> T call(String route, Object payload, Class<T> returns, Duration timeout, Map<String, String> headers, String affinity) {
+        return call(route, payload, PayloadType.of(returns), timeout, headers, affinity);
+    }
+
     /** Calls another server with a key, as in {@link Options#affinity}, or null. A call never inherits a key. */
     public static <T> T call(
             String route, Object payload, PayloadType<T> returns, Duration timeout, Map<String, String> headers, String affinity) {
