@@ -11,7 +11,7 @@ import pytest
 
 import palm
 from palm.core.client import affinity
-from palm.errors import BadRequest, DeadlineExpired, Overloaded
+from palm.errors import BadRequest, DeadlineExpired
 from palm.testing import Simulation, explore
 
 KEYS = [f"tenant-{number}" for number in range(60)]
@@ -36,6 +36,23 @@ class Models(palm.RegisteredServer):
             self.cache.popitem(last=False)
         time.sleep(0.05 if is_miss else 0.001)
         return is_miss
+
+    def started_at(self, _: bytes) -> float:
+        return time.monotonic()
+
+    @palm.function(batch=16)
+    def batched(self, seconds: list[float]) -> list[float]:
+        time.sleep(sum(seconds))
+        return seconds
+
+    @palm.function(concurrency=10)
+    async def limited(self, seconds: float) -> str:
+        await asyncio.sleep(seconds)
+        return self.identity
+
+    async def unlimited(self, seconds: float) -> str:
+        await asyncio.sleep(seconds)
+        return self.identity
 
     @palm.function(retries=2)
     def only_at(self, identity: str) -> str:
@@ -155,6 +172,56 @@ def test_slow_calls_do_not_wait_beside_an_idle_instance(sim, keys):
     assert len(set(found)) == 3 and seconds < 5.2
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_own", [True, False])
+@pytest.mark.parametrize("running_s", [0.001, 0.12, 0.35])
+def test_a_call_leaves_an_unexpectedly_slow_call_of_another_key_after_100_ms(sim, is_own, running_s):
+    found = owners(sim.client())
+    slow_key, key = [key for key in KEYS if found[key] == found[KEYS[0]]][:2]
+
+    async def main():
+        client = sim.async_client(name="web")
+        other = client if is_own else sim.async_client(name="api")
+        for route in ("models.who", "models.started_at") * 5:  # quick calls widen the send windows
+            await asyncio.gather(*(one.call(route, 0, affinity=key) for one in {client, other}))
+        slow = asyncio.ensure_future(other.call(Models.who, 3, affinity=slow_key))
+        await asyncio.sleep(running_s)
+        sent_at = time.monotonic()
+        started_at = await client.call(Models.started_at, b"", affinity=key)
+        await slow
+        return started_at - sent_at
+
+    is_known_to_be_slow = is_own and running_s > 0.1
+    assert sim.complete(main()) < (0.005 if is_known_to_be_slow else 0.11)
+
+
+@pytest.mark.parametrize("route", ["models.limited", "models.unlimited"])
+def test_concurrent_coroutines_stay_at_an_instance_that_has_room(sim, route):
+    found, seconds = in_parallel(sim, lambda client: client.call(route, 0.5, affinity="a"))
+    assert len(set(found)) == 1 and seconds < 0.6
+
+
+def test_a_waiting_coroutine_does_not_displace_calls_with_its_key(sim):
+    async def main():
+        client = sim.async_client()
+        waiting = asyncio.ensure_future(client.call(Models.unlimited, 1, affinity="a"))
+        await asyncio.sleep(0.2)
+        return await client.call(Models.who, 0, affinity="a"), await waiting
+
+    assert len(set(sim.complete(main()))) == 1
+
+
+@pytest.mark.long
+def test_a_call_stays_at_an_idle_instance_that_is_slow_to_read_it(sim):
+    client = sim.client()
+    before = owners(client)
+    for index in range(3):
+        for key in KEYS[:4]:
+            sim.freeze(f"models[{index}]", 0.3)
+            assert client.call(Models.who, 0, affinity=key) == before[key]
+            sim.run(0.5)
+
+
 def test_light_load_reaches_one_instance_for_each_key(sim):
     found = defaultdict(Counter)
 
@@ -180,32 +247,69 @@ def test_affinity_avoids_four_fifths_of_the_misses(sim, callers):
     assert 5 * misses(has_key=True) <= misses(has_key=False)
 
 
-@pytest.mark.parametrize(("callers", "seconds"), [(2, 0.02), pytest.param(8, 0.2, marks=pytest.mark.long)])
-def test_a_hot_key_uses_every_instance(sim, callers, seconds):
+@pytest.mark.parametrize(
+    ("route", "clients", "callers", "seconds"),
+    [
+        ("models.who", 2, 2, 0.02),
+        pytest.param("models.who", 2, 8, 0.2, marks=pytest.mark.long),
+        pytest.param("models.batched", 2, 4, 0.02, marks=pytest.mark.long),
+        pytest.param("models.batched", 2, 4, 0.06, marks=pytest.mark.long),
+    ],
+)
+def test_a_hot_key_uses_every_instance(sim, route, clients, callers, seconds):
     def duration(key):
         async def work(client):
             for _ in range(200 // callers):
-                await client.call(Models.who, seconds, affinity=key)
+                await client.call(route, seconds, affinity=key)
 
-        return in_parallel(sim, work, callers=callers)[1]
+        return in_parallel(sim, work, clients=clients, callers=callers)[1]
 
     assert 0.9 * duration("hot") <= duration(None)
 
 
-def test_many_clients_with_one_key_are_not_shed_beside_idle_instances(sim):
-    """Clients see each other only in heartbeats, so a few calls may still expire in the first choice's queue."""
+@pytest.mark.long
+def test_a_key_that_is_hot_only_for_three_clients_together_is_spread(sim):
+    """No client overlaps its own calls, and the queue is short, so only heartbeats reveal the load."""
+
+    async def work(client):
+        for _ in range(100):
+            await client.call(Models.who, random.uniform(0.045, 0.055), affinity="hot")
+
+    random.seed(1)
+    seconds_at_one_instance = 3 * 100 * 0.05
+    assert in_parallel(sim, work, clients=3, callers=1)[1] < 0.65 * seconds_at_one_instance
+
+
+@pytest.mark.long
+def test_clients_with_a_key_each_keep_their_instances_at_half_load(sim):
+    keys = iter(KEYS)
+
+    async def work(client):
+        key, found = next(keys), Counter()
+        for _ in range(100):
+            await asyncio.sleep(random.expovariate(1 / 0.05))
+            found[await client.call(Models.who, 0.01, affinity=key)] += 1
+        return max(found.values())
+
+    random.seed(1)
+    assert sum(in_parallel(sim, work, clients=9, callers=1)[0]) >= 0.9 * 900
+
+
+@pytest.mark.parametrize("calls", [25, pytest.param(300, marks=pytest.mark.long)])
+def test_many_clients_with_one_key_are_not_shed_beside_idle_instances(sim, calls):
+    """The longer run outlasts the time for which a key stays hot."""
     errors = []
 
     async def work(client):
-        for _ in range(25):
+        for _ in range(calls):
             try:
                 await client.call(Models.who, 0.05, affinity="hot", deadline=0.4)
             except DeadlineExpired as error:
                 errors.append(error)
 
     _, seconds = in_parallel(sim, work, clients=9, callers=1)
-    assert not any(isinstance(error, Overloaded) for error in errors) and len(errors) <= 0.03 * 9 * 25
-    assert seconds < 0.5 * 9 * 25 * 0.05
+    assert not errors
+    assert 0.9 * seconds < 9 * calls * 0.05 / 3
 
 
 @pytest.mark.parametrize("base", [palm.ButterflyServer, palm.SinkServer])

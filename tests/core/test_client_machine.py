@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 
 import pytest
@@ -19,11 +20,12 @@ from palm.core.event import (
     ControlReceived,
     Event,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
     Offered,
     SourceEnded,
 )
-from palm.core.message import Batch, GiveBack, Header, Peer, Pong, Status, Welcome
+from palm.core.message import Batch, GiveBack, Header, Peer, Ping, Pong, Recall, Status, Welcome
 from palm.core.overload import encode_overloaded
 from palm.testing.harness import items
 from tests.core.nodes import Client, instance_of, latest_ping
@@ -33,6 +35,8 @@ from tests.support.rare_states import reach
 WINDOW = 10
 WINDOW_BYTES = 100
 LARGE = 60
+STEP_NS = 10_000_000
+MAX_WAIT_NS = 100_000_000
 ROUTE = ["one.f", "two.g"]
 ANSWERS = (Status.OK, Status.OK, Status.OK, Status.FAILED, Status.EXPIRED, Status.BUSY, Status.AWAY)
 SERVERS = st.sampled_from(["one", "two"])
@@ -391,4 +395,146 @@ TestClientMachine.settings = settings(
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=list(HealthCheck),
+)
+
+
+@dataclass
+class Worker:
+    """An instance that runs one message at a time. None in its queue is a message of another client."""
+
+    queue: list[Batch | None] = field(default_factory=list)
+    progress_at: int = 0
+    answered_at: int = 0
+    """When the client last got a result from it, or sent it a call while it had none."""
+    reported_idle_at: int | None = 0
+    """Since when it has been idle, and the client could know that."""
+
+
+class WaitingMachine(RuleBasedStateMachine):
+    """Calls with affinity keys to three instances, which other clients use too. Calls take any time."""
+
+    @initialize(has_flow_control=st.booleans(), uses_fast_path=st.booleans(), quick_calls=st.lists(KEYS, max_size=6))
+    def begin(self, has_flow_control: bool, uses_fast_path: bool, quick_calls: list[bytes]) -> None:
+        self.client, self.has_flow_control = Client(), has_flow_control
+        self.client.uses_fast_path = uses_fast_path
+        self.workers: dict[Peer, Worker] = {}
+        self.waiting_by_key: set[int] = set()
+        """The calls that were sent at once, with a key that is not hot, and have not been returned."""
+        for index in range(3):
+            instance = replace(instance_of("one", index), slots=(1, 1) if has_flow_control else None)
+            self.workers[instance.peer] = Worker()
+            self.client.welcoming |= {instance.peer}
+            self.client.post(InstanceUp(instance), InstancesListed("one"))
+        self.client.open(["one.f"], number=1, window=100)
+        for key in quick_calls:  # these widen the send windows
+            self.call(key)
+            for index in range(3):
+                self.finish(index)
+
+    def react(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Send):
+                worker = self.workers[effect.peer]
+                if not any(worker.queue):
+                    worker.answered_at = self.client.now
+                for sequence in effect.batch.sequences:
+                    self.enqueue(worker, Batch(effect.batch.header.at_stage(1), 0, [sequence], [b""]))
+            elif isinstance(effect, SendControl) and isinstance(effect.control, Ping):
+                self.answer_ping(effect.peer, effect.control)
+            elif isinstance(effect, SendControl) and isinstance(effect.control, Recall):
+                self.answer_recall(effect.peer, effect.control)
+
+    def enqueue(self, worker: Worker, call: Batch | None) -> None:
+        if not worker.queue:
+            worker.progress_at = self.client.now
+        worker.queue.append(call)
+        worker.reported_idle_at = None
+
+    def answer_ping(self, peer: Peer, ping: Ping) -> None:
+        worker, now = self.workers[peer], self.client.now
+        if not worker.queue and worker.reported_idle_at is None:
+            worker.reported_idle_at = now
+        busy_us = (now - worker.progress_at) // 1_000 if worker.queue else 0
+        self.react(self.client.post(ControlReceived(peer, Pong(ping.number, len(worker.queue), busy_us=busy_us))))
+
+    def answer_recall(self, peer: Peer, recall: Recall) -> None:
+        worker = self.workers[peer]
+        is_blocked = self.client.now - worker.progress_at >= MAX_WAIT_NS
+        if recall.if_blocked and not is_blocked:
+            return
+        unstarted = [call for call in list(filter(None, worker.queue))[recall.keep :] if call is not worker.queue[0]]
+        worker.queue = [call for call in worker.queue if call not in unstarted]
+        for call in unstarted:
+            reach("a call left a blocked instance" if is_blocked else "a call left other clients' queue")
+            self.waiting_by_key -= set(call.sequences)
+            rejection = Batch(call.header, 0, call.sequences, [b""], statuses=[Status.BUSY])
+            self.react(self.client.post(BatchReceived(peer, rejection)))
+
+    @rule(key=KEYS)
+    def call(self, key: bytes) -> None:
+        """A call does not join a queue that is known to be slow, or that it could not leave again."""
+        now, before = self.client.now, {peer: len(worker.queue) for peer, worker in self.workers.items()}
+        slow = [
+            peer
+            for peer, worker in self.workers.items()
+            if any(worker.queue) and (not self.has_flow_control or now - worker.answered_at >= MAX_WAIT_NS)
+        ]
+        has_idle = self.idle_since() is not None
+        node = self.client.node
+        if key not in node._balancer.policy.hot_keys.recent:
+            self.waiting_by_key.add(node.jobs[1].sent)
+        effects = self.client.post(Offered(1, [b""], affinities=[key]))
+        if not any(isinstance(effect, Send) for effect in effects):
+            self.waiting_by_key.discard(node.jobs[1].sent - 1)
+        self.react(effects)
+        if has_idle and first_choice(key, list(self.workers)) in slow:
+            reach("a call avoided a slow queue")
+            assert all(len(self.workers[peer].queue) == before[peer] for peer in slow), "joined a slow queue"
+
+    @rule(key=KEYS, count=st.integers(1, 8), is_progressing=st.booleans())
+    def call_after_other_clients(self, key: bytes, count: int, is_progressing: bool) -> None:
+        for _ in range(count):
+            self.enqueue(self.workers[first_choice(key, list(self.workers))], None)
+        self.call(key)
+        self.wait(12, is_progressing)
+
+    @rule(index=st.integers(0, 2))
+    def finish(self, index: int) -> None:
+        peer, worker = list(self.workers.items())[index]
+        if worker.queue:
+            worker.progress_at = self.client.now
+            if call := worker.queue.pop(0):
+                worker.answered_at = self.client.now
+                self.react(self.client.post(BatchReceived(peer, call), Consumed(1, 1, 1, 0)))
+
+    @rule(steps=st.sampled_from([1, 4, 12, 30]), is_progressing=st.booleans())
+    def wait(self, steps: int, is_progressing: bool) -> None:
+        for step in range(steps):
+            for index in range(3) if is_progressing and step % 5 == 4 else ():
+                self.finish(index)
+            self.react(self.client.advance(STEP_NS / 1e9))
+            self.check_waits()
+
+    def idle_since(self) -> int | None:
+        times = [worker.reported_idle_at for worker in self.workers.values() if worker.reported_idle_at is not None]
+        return min(times, default=None)
+
+    def check_waits(self) -> None:
+        """Beside an idle instance, a call that follows its key leaves a queue that has not moved for 100 ms."""
+        idle_since = self.idle_since()
+        if idle_since is None or not self.has_flow_control:
+            return
+        for worker in self.workers.values():
+            waiting = {call.sequences[0] for call in worker.queue[1:] if call} & self.waiting_by_key
+            waited_ns = self.client.now - max(idle_since, worker.answered_at)
+            assert not waiting or waited_ns <= MAX_WAIT_NS + STEP_NS, "waited beside an idle instance"
+
+
+TestWaitingMachine = WaitingMachine.TestCase
+TestWaitingMachine.pytestmark = [
+    pytest.mark.reaches("a call left a blocked instance", "a call left other clients' queue"),
+    pytest.mark.reaches("a call avoided a slow queue"),
+]
+TestWaitingMachine.settings = settings(
+    TestClientMachine.settings, max_examples=1500 if ALL else 40, stateful_step_count=12
 )

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -23,6 +24,18 @@ RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0"]
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
+MODELS = """
+import os, time
+from palm import RegisteredServer
+
+class Models(RegisteredServer):
+    def who(self, flag):
+        if flag:
+            open(flag, "w").close()
+            while os.path.exists(flag):
+                time.sleep(0.01)
+        return b"%d" % os.getpid()
+"""
 SCRIPT = """
 import gc, runpy
 gc.set_threshold(200_000)  # rare collections make it start faster
@@ -65,6 +78,30 @@ def test_long_waiting_message_on_an_older_release_is_answered_once(released: str
             assert list(client.stream("older.echo", b"at the end")) == [b"at the end"]
         seen = json.loads(deployment.palm("ps", "--json").stdout)
         assert {one["server"]: bool(one["duplicates"]) for one in seen} == {"newer": True, "older": True}, seen
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_affinity_works_with_servers_of_an_older_release(released: str, tmp_path: Path) -> None:
+    """A key keeps its instance, unless that is busy with the key's earlier call."""
+    script = tmp_path / "models.py"
+    script.write_text(MODELS)
+    with cluster() as deployment:
+        for running in [deployment.start("run", str(script), script=released) for _ in range(2)]:
+            running.wait_for("serves at")
+        with Client(deployment.endpoint) as client, ThreadPoolExecutor(1) as pool:
+            wait_until(
+                lambda: len({client.call("models.who", b"") for _ in range(2)}) == 2, 60, lambda: "not connected"
+            )
+            [owner] = {client.call("models.who", b"", affinity="a") for _ in range(6)}
+            flag = tmp_path / "running"
+            held = pool.submit(client.call, "models.who", bytes(flag), affinity="a")
+            wait_until(flag.exists, 60, lambda: "the call has not started")
+            try:
+                assert client.call("models.who", b"", affinity="a", timeout=20) != owner
+            finally:
+                flag.unlink()
+            assert held.result() == owner
 
 
 @pytest.mark.long

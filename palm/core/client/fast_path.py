@@ -163,7 +163,7 @@ class ClientFastPath:
         send = self._start(_Plan(job, [link], [window], plan.subset, True), payload, deadline, metadata, now)
         if send is not None:
             job.preferences[job.sent] = Preference(key, link)
-            self._policy.record_key(link.destination, key)
+            self._policy.record_key(window, key, now)
         return send
 
     def _start(

@@ -13,6 +13,11 @@ from palm.core.bounded import put_bounded
 HOT_NS = 2_000_000_000
 """How long a key stays hot, or up to four times as long if other senders' calls made it so."""
 
+MAX_EXTENSION_NS = 30_000_000_000
+"""How much longer a key stays hot while other senders keep the instances busy. Their calls may have other keys, and be
+slow only because their caches are cold, so the sender must try the first choice again at some time.
+"""
+
 MIN_OVERFLOWS = 8
 """How many of a key's calls must find its instance full, within `HOT_NS`, to make it hot. Fewer may be chance."""
 
@@ -44,10 +49,13 @@ class HotKeys:
             # Jitter from the clock's low digits, because senders that return together would crowd the instance again.
             heat.is_shared, heat.until = True, now + HOT_NS + now * _SCRAMBLE % (3 * HOT_NS)
 
-    def is_hot(self, key: bytes, now: int, *, is_sender_idle: bool) -> bool:
+    def is_hot(self, key: bytes, now: int, *, is_sender_idle: bool, is_load_lasting: bool) -> bool:
+        """Whether to ignore the key. `is_load_lasting` means that other senders still seem to be using it heavily."""
         heat = self.recent.get(key)
         if heat is None:
             return False
+        if heat.is_shared and is_load_lasting and now < heat.until + MAX_EXTENSION_NS:
+            return True
         if now >= heat.until or (is_sender_idle and not heat.is_shared):
             del self.recent[key]
             return False
