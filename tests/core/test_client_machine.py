@@ -481,11 +481,10 @@ class WaitingMachine(RuleBasedStateMachine):
         ]
         has_idle = self.idle_since() is not None
         node = self.client.node
-        if key not in node._balancer.policy.hot_keys.recent:
-            self.waiting_by_key.add(node.jobs[1].sent)
         effects = self.client.post(Offered(1, [b""], affinities=[key]))
-        if not any(isinstance(effect, Send) for effect in effects):
-            self.waiting_by_key.discard(node.jobs[1].sent - 1)
+        is_sent = any(isinstance(effect, Send) for effect in effects)
+        if is_sent and key not in node._balancer.policy.hot_keys.recent:
+            self.waiting_by_key.add(node.jobs[1].sent - 1)
         self.react(effects)
         if has_idle and first_choice(key, list(self.workers)) in slow:
             reach("a call avoided a slow queue")
