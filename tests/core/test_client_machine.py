@@ -413,8 +413,13 @@ class Worker:
 class WaitingMachine(RuleBasedStateMachine):
     """Calls with affinity keys to three instances, which other clients use too. Calls take any time."""
 
-    @initialize(has_flow_control=st.booleans(), uses_fast_path=st.booleans(), quick_calls=st.lists(KEYS, max_size=6))
-    def begin(self, has_flow_control: bool, uses_fast_path: bool, quick_calls: list[bytes]) -> None:
+    @initialize(
+        has_flow_control=st.booleans(),
+        uses_fast_path=st.booleans(),
+        quick_calls=st.lists(KEYS, max_size=6),
+        ahead=st.sampled_from([1, 4, 0]),
+    )
+    def begin(self, has_flow_control: bool, uses_fast_path: bool, quick_calls: list[bytes], ahead: int) -> None:
         self.client, self.has_flow_control = Client(), has_flow_control
         self.client.uses_fast_path = uses_fast_path
         self.workers: dict[Peer, Worker] = {}
@@ -430,6 +435,8 @@ class WaitingMachine(RuleBasedStateMachine):
             self.call(key)
             for index in range(3):
                 self.finish(index)
+        if ahead:  # later, the client rarely finds the other instances idle
+            self.call_after_other_clients(b"a", ahead, is_progressing=ahead > 1)
 
     def react(self, effects: list[Effect]) -> None:
         for effect in effects:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from zlib import crc32
 
 import pytest
 
@@ -32,6 +33,14 @@ def test_sink_instance_has_the_function_and_is_not_draining() -> None:
     assert third is not None and third not in (first, second)
     third.draining = True
     assert sink_instance_for(JOB, links, "g") is None
+
+
+def test_the_choice_of_a_sink_instance_is_that_of_every_release() -> None:
+    """Senders of different releases must agree, so the choice keeps CRC32, although affinity has a better hash."""
+    links = [Link(instance_of("two", index), 0) for index in range(3)]
+    for job in (JOB._replace(number=number) for number in range(20)):
+        scores = {crc32(f"{link.instance.peer}/{job.client}/{job.number}".encode()): link for link in links}
+        assert sink_instance_for(job, links, "g") is scores[max(scores)]
 
 
 def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
