@@ -46,17 +46,11 @@ LOWEST_TESTS = (
     "tests/sim/test_postgres_service.py",
     "tests/wire",
     "tests/payloads",
-)
-"""The tests that `lowest` runs by default."""
-QUICK_LOWEST_TESTS = (
-    "tests/wire/test_codec.py",
-    "tests/payloads/test_pydantic_and_numpy.py",
-    "tests/tasks/test_schedules.py",
     "tests/conformance/test_storage_real.py",
     "tests/connectors/test_examples.py",
     "tests/gateway/test_http.py",
 )
-"""The tests that CI runs with the lowest versions. They use most of the libraries in a few seconds."""
+"""The tests that `lowest` runs by default."""
 DJANGO_TOOLS = ("hypothesis", "psycopg-pool", "pytest-timeout", "redis")
 """The libraries that `django6` needs for its tests, apart from PALM's own dependencies."""
 IN_HINTS = ("numpy", "pandas", "pydantic")
@@ -103,23 +97,22 @@ def tests(session: nox.Session) -> None:
 
 @nox.session(python="3.11")
 def lowest(session: nox.Session) -> None:
-    """Run tests with the lowest version that pyproject.toml allows of each library that users install.
-
-    `-- --quick` runs the short set of CI, and other arguments are passed to pytest.
-    """
+    """Nightly: run tests with the lowest version that pyproject.toml allows of each library that users install."""
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
     pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
     pins += [name.replace(">=", "==") for name in project["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
     prepare(session)
     session.install(*pins)  # a second step, because some development tools declare higher minimums
-    tests = QUICK_LOWEST_TESTS if session.posargs == ["--quick"] else session.posargs or LOWEST_TESTS
-    session.run("pytest", "-m", "not long", *tests)
+    session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
 
 
 @nox.session(python="3.14")
 def django6(session: nox.Session) -> None:
-    """Test the task backend and its example with the newest Django 6. The other sessions have 5.2 and the backport."""
+    """Test the task backend and its example with the newest Django 6. The other sessions have 5.2 and the backport.
+
+    CI tests only the example, and the nightly run the rest.
+    """
     session.install("--constraint", "requirements.lock", "--editable", ".[testing,postgres]", *DJANGO_TOOLS)
     session.install("--upgrade", "django>=6,<7", "pytest-django")
     session.run(

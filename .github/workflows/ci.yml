@@ -37,7 +37,7 @@ jobs:
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '[
             "nox -s sweep", "nox -s whole", "nox -s releases", "nox -s newest", "nox -s lowest",
-            "bash tools/build_packages.sh"
+            "nox -s django6", "bash tools/build_packages.sh"
           ]') }}
     runs-on: ubuntu-24.04
     container:
