@@ -1,7 +1,7 @@
 """Runs every example, in the simulator and on real processes, from one table of servers and expected results.
 
 On real processes, each example has the size that its command in examples/README.md uses. A stall that is too short to
-notice with a small input can make that size take minutes.
+notice with a small input can make that size take minutes. CI runs only a sample on real processes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import pytest
 from palm import Client
 from palm.testing.simulate import simulate
 from tests.support.cluster import Cluster, cluster
+from tests.support.examples import sampled
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 MAX_SIMULATED_S = 5
@@ -267,7 +268,7 @@ def endpoint() -> Iterator[str]:
         yield made.endpoint
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", sampled(ALL, in_ci=["chain", "parallel", "sink", "store", "errors"]))
 def test_the_example_with_processes(name: str, endpoint: str, tmp_path: Path) -> None:
     """The servers are started with `palm run`, as in examples/README.md, but one at a time and not with `--workers`,
     whose new interpreters would take most of the time.

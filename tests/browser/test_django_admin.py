@@ -50,6 +50,7 @@ def shop(tmp_path: Path) -> Iterator[str]:
             site.kill()
 
 
+@pytest.mark.long
 def test_operator_finds_reads_replays_and_cancels_tasks(tab: Page, shop: str, tmp_path: Path) -> None:
     problems, rows = [], tab.locator("#result_list tbody tr")
     listeners = {

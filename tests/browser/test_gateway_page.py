@@ -33,6 +33,7 @@ from tests.browser.conftest import listening
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx, plain_server
 from tests.support.cluster import Cluster, cluster
+from tests.support.examples import sampled
 
 EVIL = "<img src=x onerror='window.pwned=1'>"
 MARKUP = f"{EVIL}/#?"
@@ -98,6 +99,7 @@ def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:
     expect(shown.locator("#servers")).to_contain_text("1 instance: 1 idle", timeout=20_000)
 
 
+@pytest.mark.long
 def test_last_hour_includes_the_previous_gateway(
     opened: Open, own: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -177,8 +179,8 @@ def statuses(count: int) -> Iterator[InstanceStatus]:
         yield InstanceStatus(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
 
 
-@pytest.mark.parametrize("count", [1, 50, 1000])
-@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
+@pytest.mark.parametrize("count", sampled([1, 50, 1000], in_ci=[50]))
+@pytest.mark.parametrize(("width", "scheme"), sampled([(1280, "light"), (390, "dark")], in_ci=[(390, "dark")]))
 def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: int, width: int, scheme: str) -> None:
     """Busy instances come first, all are listed on request, and the page is never wider than its window."""
     shown = opened(served.url, width, scheme)
@@ -243,6 +245,7 @@ def test_page_calls_and_streams_over_the_browser_websocket(browser: Browser, ser
     assert said == ["HARBOUR", "NoSuchFunction", [str(number) for number in range(3000)]]
 
 
+@pytest.mark.long
 def test_page_behind_nginx_can_post_to_its_own_origin(browser: Browser, served: Served, tmp_path: Path) -> None:
     """With its default settings, nginx replaces the Host header, so that it no longer matches the page's Origin."""
     port = free_port()
@@ -252,6 +255,7 @@ def test_page_behind_nginx_can_post_to_its_own_origin(browser: Browser, served: 
         assert page.evaluate(POST, "/call/letters.shout") == "HARBOUR"
 
 
+@pytest.mark.long
 def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, served: Served) -> None:
     """The drained server's absence becomes the first problem, on the first screen, and holds up the job."""
     spare = served.cluster.serve("--name", "spare")
@@ -350,6 +354,7 @@ def test_page_of_one_task_follows_it_and_shows_its_payload_only_to_an_operator(
         assert tab.evaluate("window.pwned") is None
 
 
+@pytest.mark.long
 def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(opened: Open, tmp_path: Path) -> None:
     """A snapshot holds 50 failed tasks, and newer cancelled ones must not take their place."""
     journal = f"sqlite:///{tmp_path}/journal.db"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ from palm.sim.history import Entry, EntryKind, History, Interval
 from palm.wire.codec import Codec
 from tests.browser.conftest import listening
 from tests.support.cluster import wait_until
+from tests.support.examples import sampled
 
 ROOT = Path(__file__).parents[2]
 REPLAY = "palm simulate troubled.yaml --seed 7"
@@ -145,6 +147,7 @@ def test_clicking_an_arrow_follows_its_message(shown: Page, recorded: tuple[Resu
     expect(shown.locator("#announcements")).to_contain_text("Following message 30")
 
 
+@pytest.mark.long
 def test_keyboard_can_do_everything(shown: Page) -> None:
     """This covers zooming, panning, stepping to an event, following it, moving to the next message, and stopping."""
     shown.locator("#diagram").focus()
@@ -178,6 +181,7 @@ def test_keyboard_can_do_everything(shown: Page) -> None:
     assert wanted <= reached
 
 
+@pytest.mark.long
 def test_unknown_message_number_shows_the_valid_range(shown: Page) -> None:
     """A valid number follows that message."""
     shown.fill("#follow-number", "12")
@@ -188,6 +192,7 @@ def test_unknown_message_number_shows_the_valid_range(shown: Page) -> None:
     expect(shown.locator("#follow-error")).to_contain_text("numbered from 0 to 99")
 
 
+@pytest.mark.long
 def test_filters_hide_and_restore_items(shown: Page) -> None:
     """Filters select by server, frame kind and event kind."""
 
@@ -209,6 +214,7 @@ def test_filters_hide_and_restore_items(shown: Page) -> None:
     assert arrows() > before, "heartbeats are shown now as well"
 
 
+@pytest.mark.long
 def test_story_links_to_the_diagram(shown: Page) -> None:
     """`Show` jumps to a sentence's time, and `WatchServer it` follows its message."""
     shown.get_by_role("button", name="Show: At 2.000 s one -> two").click()
@@ -218,6 +224,7 @@ def test_story_links_to_the_diagram(shown: Page) -> None:
     assert shown.evaluate("document.activeElement.id") == "diagram"
 
 
+@pytest.mark.long
 def test_dragging_pans_and_shift_dragging_selects(shown: Page) -> None:
     shown.evaluate("palmReport.view.show(1e9, 2e9)")
     settled(shown)
@@ -254,8 +261,9 @@ def test_tags_in_names_and_reasons_are_text(
     assert shown.evaluate("window.pwned") is None and shown.locator("img").count() == 0
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [390, 1280, 1920])
+@pytest.mark.parametrize(
+    ("width", "scheme"), sampled(product([390, 1280, 1920], ["light", "dark"]), in_ci=[(390, "dark"), (1280, "light")])
+)
 def test_page_is_readable_at_every_width(opened: Open, report: str, width: int, scheme: str) -> None:
     """Nothing overflows sideways, text has a contrast of at least 4.5:1, and the canvases are not empty."""
     shown = opened(report, width=width, scheme=scheme)

@@ -16,6 +16,7 @@ from palm import Client
 from palm.process.palm_command import command, environment
 from tests.support import forked, forking_palm, ordinary
 from tests.support.cluster import START_S, Cluster, wait_until
+from tests.support.examples import sampled
 from tests.support.forking_cluster import children_of
 
 LOUD = 300  # lines of 1,000 characters for `logs`, which overflow a pipe
@@ -51,7 +52,7 @@ def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess
             os.close(reads)
 
 
-@pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
+@pytest.mark.parametrize("stream_state", sampled(["closed", "gone", "full"], in_ci=["gone", "full"]))
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
     options = ["--name", stream_state, "--functions", "logs", "--workers", "1", "--info", "--etcd", letters.endpoint]
@@ -69,7 +70,7 @@ def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, st
         assert process.wait(START_S) == 0
 
 
-@pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
+@pytest.mark.parametrize("stream_state", sampled(["closed", "gone", "full"], in_ci=["closed"]))
 def test_registry_with_unread_output_keeps_serving(stream_state: str) -> None:
     with run_with_unread_output(stream_state, "registry", "--port", "0") as process:
         listens = psutil.Process(process.pid).net_connections

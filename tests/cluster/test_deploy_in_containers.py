@@ -182,6 +182,7 @@ def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str,
         yield Pod(name, spec, container)
 
 
+@pytest.mark.long
 def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path) -> None:
     """In any start order, pods become ready only once they have found each other. They drain on SIGTERM."""
     manifests = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))

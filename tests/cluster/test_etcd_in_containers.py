@@ -27,7 +27,8 @@ from tests.support.registry_load import (
     watch_to_the_end,
 )
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.long]
+"""In CI, tests/conformance has the same checks and faults with etcd as a process."""
 
 # `nox -s whole` runs it for 90 s.
 CHAOS_S = float(os.environ.get("PALM_CHAOS_S", "20"))

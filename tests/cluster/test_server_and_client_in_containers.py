@@ -63,6 +63,7 @@ def assert_answered(client: DockerContainer, server: DockerContainer, expected: 
     assert (code, printed.strip()) == (0, expected), f"client: {logs(client)}\nserver: {logs(server)}"
 
 
+@pytest.mark.long
 def test_server_answers_earlier_and_later_clients_and_drains_on_sigterm(image: str, server_file: Path) -> None:
     """The only configured address is etcd's, and a client waits for a server that starts later. After `docker stop`,
     the exit code is 0 and the server's record is gone from etcd.

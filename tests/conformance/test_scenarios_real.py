@@ -92,15 +92,11 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 @pytest.fixture(scope="module")
 def real(files: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
     """Start this file's real runs, except the long ones, a few at a time. Yield their futures by name."""
-    one_way = FOLDER / "one-way.yaml"
     folder = tmp_path_factory.mktemp("changed")
-    # One run gets shorter limits, because it is expected to time out. The other duplicates every answer.
-    short = lighter_copy(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
-    twice = lighter_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
+    # This run duplicates every answer.
+    twice = lighter_copy(FILES["one-way"], folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
     with cheap_processes(), ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
         runs = {name: pool.submit(run_by_itself, path) for name, path in files.items() if name not in LONG}
-        runs["revoked"] = pool.submit(run_by_itself, REVOKED if ALL else lighter_copy(REVOKED, folder / "revoked"))
-        runs["no retries"] = pool.submit(run_real, load(short), str(short), 7, command=with_bug("no-retry"))
         runs["no memory"] = pool.submit(
             run_real, load(twice), str(twice), 7, command=with_bug("no-dedup-at-the-client")
         )
@@ -130,18 +126,22 @@ def test_partition_scenario_loses_nothing_on_real_processes() -> None:
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == 2250
 
 
-def test_revoked_peer_is_cut_off_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
+@pytest.mark.long
+def test_revoked_peer_is_cut_off_on_real_processes() -> None:
     """Real keys are used, and other peers are unaffected. The scenario's one-second check is ignored, because it
     depends on the machine's load.
     """
-    result = real["revoked"].result()
+    result = run_by_itself(REVOKED)
     assert [check for check in failed_checks(result) if not check.startswith("custom: ")] == []
     assert result.ledger.expired > 0
 
 
-def test_without_retries_messages_are_lost_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
+@pytest.mark.long
+def test_without_retries_messages_are_lost_on_real_processes(tmp_path: Path) -> None:
     """With this planted bug, the one-way cut fails the same checks as in the simulator."""
-    result = real["no retries"].result()
+    # The run gets shorter limits, because it is expected to time out.
+    short = lighter_copy(FILES["one-way"], tmp_path / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
+    result = run_real(load(short), str(short), 7, command=with_bug("no-retry"))
     broken = [check.check for check in result.checks if check.verdict is Verdict.BROKEN]
     assert "exactly-once" in broken and "drained" in broken
     assert result.ledger.adds_up and result.ledger.in_flight > 0

@@ -51,6 +51,7 @@ def test_partly_unreachable_leader_is_replaced(fault: Callable[[Cluster], None],
     assert round.leftovers == []
 
 
+@pytest.mark.long
 def test_store_fails_over_if_its_primary_can_reach_only_etcd(deployment: Cluster, tmp_path: Path) -> None:
     """The partition lasts until another instance serves, and earlier writes survive."""
     deployment.complete()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
 from functools import cache, partial
+from itertools import product
 from typing import Any, NamedTuple
 from urllib.request import urlopen
 from uuid import uuid4
@@ -24,6 +25,7 @@ from tests.gateway.conftest import gateway
 from tests.languages.conftest import HERE, JAVA_COMMAND
 from tests.languages.table import Back, Table
 from tests.support.cluster import Cluster, cluster
+from tests.support.examples import sampled
 from tests.support.tools import require
 
 LANGUAGES = ("python", "java", "node")
@@ -179,16 +181,37 @@ def perform(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[
         yield in_program
 
 
-def test_every_client_sees_the_table_at_every_server(perform: Perform, server: str) -> None:
-    check_table(perform, server, time.monotonic)
-
-
+# The simulated tests come first, because a simulation would notice the open journal of a real client.
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
     with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
         sim.serve(Back, name="back")
         check_table(partial(in_python, sim.client(timeout=60)), "table", lambda: sim.now)
         check_checkpoint(partial(in_python, sim.client(timeout=60)), "table", 20)
+
+
+@pytest.mark.parametrize("language", sampled(LANGUAGES, in_ci=["python", "node"]))
+def test_function_that_is_not_cancellable_waits_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
+    with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
+        sim.serve(Back, name="back")
+        client = sim.client(timeout=60)
+        assert in_python(client, "abandon", "table.protects", "key")
+        assert client.call("back.awaits", "key whole")
+
+
+EACH_LANGUAGE_ONCE = [("python", "java"), ("java", "node"), ("node", "python")]
+CLIENTS_AND_SERVERS = pytest.mark.parametrize(
+    ("perform", "server"),
+    sampled(product(LANGUAGES, LANGUAGES), in_ci=EACH_LANGUAGE_ONCE),
+    indirect=True,
+    scope="module",
+)
+"""In CI, each language is the client once and the server once."""
+
+
+@CLIENTS_AND_SERVERS
+def test_every_client_sees_the_table_at_every_server(perform: Perform, server: str) -> None:
+    check_table(perform, server, time.monotonic)
 
 
 def test_nested_function_that_has_seen_a_request_gives_no_result(deployment: Deployment, server: str) -> None:
@@ -205,15 +228,6 @@ def test_cancellable_function_is_interrupted_instead_of_waiting(deployment: Depl
     with Client(deployment.cluster.endpoint, timeout=60) as client:
         assert in_python(client, "abandon", f"{server}.agrees", key)
         assert client.call("back.awaits", f"{key} true")
-
-
-@pytest.mark.parametrize("language", LANGUAGES)
-def test_function_that_is_not_cancellable_waits_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
-    with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
-        sim.serve(Back, name="back")
-        client = sim.client(timeout=60)
-        assert in_python(client, "abandon", "table.protects", "key")
-        assert client.call("back.awaits", "key whole")
 
 
 @pytest.mark.long
@@ -268,12 +282,14 @@ def test_stream_has_every_result_that_precedes_an_error(deployment: Deployment, 
     assert received == [1, 100_000, 1]
 
 
+@CLIENTS_AND_SERVERS
 def test_failed_task_has_the_error_of_a_call(perform: Perform, server: str) -> None:
     id = perform("enqueue", f"{server}.calls", payload="back.overloaded")
     check(perform("result", id), failed(False, "Overloaded", 2.5))
     check(perform("result", perform("enqueue", f"{server}.waits", payload="0")), "2")
 
 
+@CLIENTS_AND_SERVERS
 def test_retry_starts_with_the_last_progress_of_a_tight_loop(perform: Perform, server: str) -> None:
     check_checkpoint(perform, server, 10_000)
 

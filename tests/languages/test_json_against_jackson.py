@@ -13,6 +13,9 @@ from tests.languages.conftest import HERE, JAVA_COMMAND, compile_programs
 from tests.languages.generated_classes import Case, every_case, sample, source_of
 from tests.support.rare_states import reach
 
+pytestmark = pytest.mark.long
+"""In CI, test_json.py covers generated values and the usual annotations."""
+
 VARIANTS = ("alias", "lower", "millis", "missing", "null", "null item", "single", "unknown", "upper key", "with time")
 
 
@@ -21,7 +24,6 @@ def test_sample_of_classes_gives_jacksons_json(classes: str, tmp_path: Path) -> 
     assert_same_as_jackson(sample(1), classes, tmp_path)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", [2, 3, 4])
 def test_every_annotation_on_every_type_gives_jacksons_json(classes: str, tmp_path: Path, seed: int) -> None:
     assert_same_as_jackson(list(every_case(seed)), classes, tmp_path)

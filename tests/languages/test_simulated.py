@@ -23,6 +23,7 @@ from palm.testing import simulate
 from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
+from tests.support.examples import sampled
 from tests.support.real_runs import COMMAND, cheap_processes
 from tests.support.tools import require
 
@@ -44,7 +45,7 @@ def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
     }
 
 
-@pytest.mark.parametrize("programs", ["java", pytest.param("node", marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize("programs", sampled(["java", "node"], in_ci=["node"]), indirect=True)
 def test_functions_behave_as_on_real_processes(
     programs: dict[str, list[str]], capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,21 +18,21 @@ from palm.net.etcd.registry import EtcdSettings
 from palm.ports.registry import Revision
 from tests.support import forked
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd, etcd_with_auth, make_certificates
+from tests.support.etcd import NEWEST_IN_CI, Cluster, Flavour, etcd, etcd_with_auth, make_certificates
 from tests.support.etcd_timing import opened
 
 PREFIX = "/palm/"
 TOKEN_TTL_S = 2
 
 
-@pytest.fixture(scope="module", params=FLAVOURS)
+@pytest.fixture(scope="module", params=NEWEST_IN_CI)
 def guarded(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """An etcd with authentication enabled, whose unused tokens expire after two seconds."""
     with etcd_with_auth(request.param, flags=[f"--auth-token-ttl={TOKEN_TTL_S}"]) as cluster:
         yield cluster
 
 
-@pytest.fixture(scope="module", params=FLAVOURS)
+@pytest.fixture(scope="module", params=NEWEST_IN_CI)
 def secure(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """An etcd that uses TLS and requires a client certificate."""
     with etcd(request.param, tls=True, client_cert=True) as cluster:
@@ -70,7 +70,7 @@ async def test_rule_10_watch_starts_with_a_fresh_token(guarded: Cluster) -> None
         assert authentications(guarded) == before + 1
 
 
-@pytest.mark.parametrize("flavour", FLAVOURS)
+@pytest.mark.parametrize("flavour", NEWEST_IN_CI)
 @in_loop
 async def test_rule_10_client_reauthenticates_after_etcd_restarts(flavour: Flavour) -> None:
     """A restart invalidates tokens, but calls, renewals and watches continue without an error."""

@@ -23,7 +23,7 @@ from palm.ports.registry import Put, Revision
 from palm.runtime.etcd import endpoints as failover
 from palm.runtime.registry.quota import quota_warning
 from tests.support.aio import in_loop, until
-from tests.support.etcd import FLAVOURS, PATIENT_S, Cluster, etcd, free_ports
+from tests.support.etcd import NEWEST_IN_CI, PATIENT_S, Cluster, etcd, free_ports
 from tests.support.etcd_timing import opened, timeout_of, without_backoff
 from tests.support.proxy import Proxy, proxy_to
 
@@ -31,7 +31,7 @@ PREFIX = "/palm/"
 GRPC_NOTICES_S = 14.0  # when gRPC's pings detect a dead connection; anything faster is our own deadline
 
 
-@pytest.fixture(scope="module", params=FLAVOURS)
+@pytest.fixture(scope="module", params=NEWEST_IN_CI)
 def one(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A shared single-member etcd. Tests must not stop or compact it."""
     with etcd(request.param) as cluster:

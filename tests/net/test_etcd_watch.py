@@ -20,7 +20,7 @@ from palm.net.etcd.registry import EtcdSettings
 from palm.ports.registry import Put, Revision, Watch, WatchEvent
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, OLDEST, PATIENT_S, Cluster, Flavour, etcd
+from tests.support.etcd import NEWEST_IN_CI, OLDEST, PATIENT_S, Cluster, Flavour, etcd
 from tests.support.etcd_timing import opened, timeout_of, wait_for_probes, without_backoff
 from tests.support.proxy import Proxy, proxy_to
 
@@ -29,7 +29,7 @@ PROBE_S = 0.5  # a quarter of the default, to keep the tests short
 GRPC_NOTICES_S = 14.0  # when gRPC's pings detect a dead connection; anything faster is our own probe
 
 
-@pytest.fixture(scope="module", params=FLAVOURS)
+@pytest.fixture(scope="module", params=NEWEST_IN_CI)
 def one(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A shared single-member etcd. Tests must not stop or compact it."""
     with etcd(request.param) as cluster:
@@ -291,7 +291,7 @@ async def test_rule_05_registries_in_one_process_do_not_share_a_connection(one: 
         assert proxy.connections == 2
 
 
-@pytest.mark.parametrize("flavour", FLAVOURS)
+@pytest.mark.parametrize("flavour", NEWEST_IN_CI)
 @in_loop
 async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
     """With two of three members killed, the third ends the stream. The watch continues when they return."""

@@ -14,33 +14,20 @@ from palm.lab.planted import Planted
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
-from tests.support.examples import ALL, LONG_SCENARIOS
+from tests.support.examples import ALL
 from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 FIRST_BUGS = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
-SLOW = (
-    "durable/takeover",
-    "ends/torn",
-    "flow/zip",
-    "poison/no-registry",
-    "pressure/many-jobs",
-    "real/no-registry",
-    "functions/once",
-    "registered/answer-lost",
-    "registry/late-watch",
-    "restart/rolling",
-    "scatter/part-worker-crash",
-    "store/disks",
-)
-FOR_CI = {file: FIRST_BUGS[file] for file in sorted(FIRST_BUGS)[::3] if file not in SLOW}
-"""To save time, CI tries one bug in every third scenario, except the slowest. The other cases are marked `long`."""
+SAMPLE = ("durable/batch", "flow/filter", "registered/worker-crash", "store/disk-full")
+FOR_CI = {file: FIRST_BUGS[file] for file in SAMPLE}
+"""These tests judge the scenarios and not PALM, so CI tries only a few bugs. The other cases are marked `long`."""
 CASES = [
     pytest.param(
         bug,
         file,
         id=f"{file}-{bug.name}",
-        marks=[pytest.mark.long] * (FOR_CI.get(file) is not bug or file in LONG_SCENARIOS),
+        marks=[pytest.mark.long] * (FOR_CI.get(file) is not bug),
     )
     for bug in PLANTED
     for file in list(bug.caught_by)[: None if ALL else 1]

@@ -8,7 +8,6 @@ import pytest
 
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
-from tests.support.examples import LONG_SCENARIOS
 from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
@@ -20,13 +19,15 @@ WITH_UNIQUE_FAULTS = ("chaos/", "network/old-pipe", "registered/suspended", "reg
 """Also run in CI, because no other scenario has their faults."""
 SLOW = ("pressure/many-jobs", "butterfly/old-address", "butterfly/unheard-leader", "registry/late-watch")
 """Left out of CI all the same, because they take too long."""
+COVERED_BY_CORE_TESTS = ("flow/many-results",)
+"""The bug that it finds is found by `tests/core/test_many_parts.py`, too."""
 FILES = [path.relative_to(ROOT).as_posix() for path in sorted(ROOT.rglob("*.yaml")) if "found" not in path.parts]
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
 def is_long(file: str) -> bool:
     needed = file.removesuffix(".yaml") in NEEDED or file.startswith(WITH_UNIQUE_FAULTS)
-    return not needed or file.startswith((*LONG_SCENARIOS, *SLOW))
+    return not needed or file.startswith((*COVERED_BY_CORE_TESTS, *SLOW))
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ import grpc
 from palm.net.etcd.settings import EtcdSettings
 from palm.testbed.etcd import Ports, find_wheel_program
 from palm.wire import etcd as wire
+from tests.support.examples import sampled
 from tests.support.tools import find_program, is_expected, require
 
 Flavour = Literal["debian", "wheel", "current"]
@@ -36,6 +37,8 @@ OLDEST: Flavour = "debian" if is_expected("etcd") else "wheel"
 NEWEST: Flavour = "current" if is_expected("etcd-current") else "wheel"
 FLAVOURS: tuple[Flavour, ...] = ("debian", NEWEST)
 """The versions for tests that compare them. One of them is always installed."""
+NEWEST_IN_CI = sampled(FLAVOURS, in_ci=[NEWEST])
+"""The same as parameters. In CI, the older version runs only the conformance tests."""
 START_S = 60.0
 PATIENT_S = 60
 """The timeout of requests that should succeed."""

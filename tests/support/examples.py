@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection, Iterable
 
 import pytest
 
 ALL = "PALM_ALL_EXAMPLES" in os.environ
-LONG_SCENARIOS = ("flow/many-results",)
-"""The bug that it finds is found by `tests/core/test_many_parts.py`, too."""
 
 
 def scaled(examples: int) -> int:
@@ -18,3 +17,17 @@ def scaled(examples: int) -> int:
 def seeds(count: int, in_ci: int = 1) -> list[object]:
     """Return `count` seeds as parameters of a test. All but the first `in_ci` are marked `long`."""
     return [pytest.param(seed, marks=[pytest.mark.long] * (seed >= in_ci)) for seed in range(count)]
+
+
+def sampled(cases: Iterable[object], in_ci: Collection[object]) -> list[object]:
+    """Return `cases` as parameters of a test, and mark those that are not `in_ci` as `long`.
+
+    A tuple has a value for each of several arguments.
+    """
+    cases = list(cases)
+    assert all(case in cases for case in in_ci), f"CI's sample {in_ci} is not among the cases"
+    parameters = []
+    for case in cases:
+        values = case if isinstance(case, tuple) else (case,)
+        parameters.append(pytest.param(*values, marks=[pytest.mark.long] * (case not in in_ci)))
+    return parameters

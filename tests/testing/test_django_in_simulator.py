@@ -21,7 +21,7 @@ PROJECT = Path(__file__).with_name("django_project.py")
     ("engine", "journal", "selection"),
     [
         ("sqlite3", "", "test"),
-        ("postgresql", "", "idempotent or database"),
+        pytest.param("postgresql", "", "idempotent or database", marks=pytest.mark.long),
         pytest.param("sqlite3", "real.db", "task", marks=pytest.mark.long),
     ],
 )

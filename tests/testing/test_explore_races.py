@@ -59,7 +59,7 @@ def report_of(*routes, **options):
     return caught.value.__notes__[0].strip()
 
 
-@pytest.mark.parametrize("routes", [("city", "move"), ("move", "city")])
+@pytest.mark.parametrize("routes", [("city", "move"), pytest.param(("move", "city"), marks=pytest.mark.long)])
 def test_a_stale_value_that_is_cached_after_its_invalidation_is_found(routes):
     report = report_of(*routes, faults=["delay"])
     assert re.search(r"read at .*SELECT city.* and wrote at .*store.put.* In between, .* did `UPDATE users", report)

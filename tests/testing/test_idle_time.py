@@ -42,7 +42,10 @@ def serve(sim, log):
     return sim.client()
 
 
-@pytest.mark.parametrize(("wait", "journal"), [("run", ""), ("sleep", ""), ("result", ""), ("run", "postgres")])
+@pytest.mark.parametrize(
+    ("wait", "journal"),
+    [("run", ""), ("sleep", ""), ("result", ""), pytest.param("run", "postgres", marks=pytest.mark.long)],
+)
 def test_a_task_that_is_delayed_by_three_days_takes_few_events(wait, journal, monkeypatch):
     with Simulation(seed=3) as sim:
         if journal == "postgres":

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.type_check import run_mypy
 
 PROGRAM = Path(__file__).with_name("program.py")
@@ -22,6 +24,7 @@ def test_mypy_reports_exactly_the_marked_lines() -> None:
     assert {error["line"] for error in errors} == WRONG, found
 
 
+@pytest.mark.long
 def test_pyright_reports_exactly_the_marked_lines(tmp_path: Path) -> None:
     settings = tmp_path / "pyrightconfig.json"
     settings.write_text(json.dumps({"typeCheckingMode": "strict", "include": [str(PROGRAM)]}))
