@@ -92,6 +92,7 @@ def _check(args: argparse.Namespace) -> int:
         args.junit.unlink()  # or it would stand for a check that does not get as far as writing its own
 
     guard, terminal = Guard(), sys.stderr
+    sys.unraisablehook = lambda error: None  # the finalizers of killed instances, which would never run
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
         with redirect_stderr(sys.stdout):
             subject = load_subject(program, args.setup, guard)

@@ -7,11 +7,12 @@ import gc
 import inspect
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple
 
 from palm import errors
@@ -211,13 +212,15 @@ class Trials:
 
     def _simulate(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         trial = Trial()
+        evidence = [] if script.is_serial else [self.evidence[function] for function in workload.functions]
+        known = {code for one in evidence for code in one.executed}
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
             if script.is_serial and not plan.points:  # the reference follows every affinity key, unlike the other runs
                 sim.cluster.world.affinity_uses = None
             with self._guard.serving(sim):
                 try:
-                    _Caller(self.subject, sim, trial, script).run(workload, plan)
+                    _Caller(self.subject, sim, trial, script).run(workload, plan, known)
                 finally:
                     self._connections.close()
                     refused = [*self._guard.refusals, *refused_in(sim.cluster.world.kernel)]
@@ -263,7 +266,7 @@ class _Caller:
         self._client: AsyncClient
         self._has_dropped_connection = False
 
-    def run(self, workload: Workload, plan: Plan) -> None:
+    def run(self, workload: Workload, plan: Plan, known: Container[CodeType]) -> None:
         sim, trial, script = self._sim, self._trial, self._script
         self._has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
         injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
@@ -278,7 +281,7 @@ class _Caller:
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
         settles_last = script.defers_tasks or script.is_hurried
         try:
-            with tracing(trial.executed) if script.is_traced else nullcontext():
+            with tracing(trial.executed, known) if script.is_traced else nullcontext():
                 for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
                     trial.first_answers += self._call_all(calls, settles=not settles_last)
                 if settles_last:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 from collections import ChainMap, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -54,8 +54,10 @@ Executed = dict[CodeType, Visits]
 
 
 @contextmanager
-def tracing(executed: Executed) -> Iterator[None]:
-    """Record the code that handles messages during the `with` block."""
+def tracing(executed: Executed, known: Container[CodeType] = ()) -> Iterator[None]:
+    """Record the code that handles messages during the `with` block. Looking up names is slow, so that is skipped for
+    the `known` functions.
+    """
     looked_up: dict[CodeType, set[int]] = defaultdict(set)
     """For each function, the exits at which its names have been looked up. Each exit may have other variables."""
 
@@ -74,7 +76,7 @@ def tracing(executed: Executed) -> Iterator[None]:
         def on_instruction(frame: FrameType, event: str, argument: object) -> Any:
             if event == "opcode":
                 visits.offsets.add(frame.f_lasti)
-            elif event == "return" and frame.f_lasti not in looked_up[code]:
+            elif event == "return" and code not in known and frame.f_lasti not in looked_up[code]:
                 looked_up[code].add(frame.f_lasti)
                 _note_referents(visits, code, ChainMap(dict(frame.f_locals), frame.f_globals, frame.f_builtins))
             return on_instruction

@@ -82,12 +82,14 @@ class WritingCalls:
             return any(self._callee_writes(callee, name, seen) for callee in callees)
         if len(owners) == 1 and _is_pure_module(owners[0], file):
             return False
+        is_own = owners in ([], ["self"], ["cls"], ["super"])
+        called = [(one, home) for home in sorted({file, *self._files}) for one in definitions_in(home).get(name, ())]
+        if is_own and any(map(_is_implemented, called)):
+            return self._any_writes(called, seen)
         if owners and _WRITE.match(name):
             return True
         if _ALSO_ON_CONTAINERS.fullmatch(name) and any(map(_HANDLE.search, owners)):
             return True
-        is_own = owners in ([], ["self"], ["cls"], ["super"])
-        called = [(one, home) for home in sorted({file, *self._files}) for one in definitions_in(home).get(name, ())]
         if called and (is_own or name not in _HARMLESS):
             return self._any_writes(called, seen)
         if (name in _HARMLESS and isinstance(call.func, ast.Name | ast.Attribute)) or name[:1].isupper():
@@ -106,6 +108,11 @@ class WritingCalls:
 
 def _located(functions: Iterable[CodeType]) -> list[tuple[Definition, str]]:
     return [(definition, code.co_filename) for code in functions for definition in definitions_of(code)]
+
+
+def _is_implemented(function: tuple[Definition, str]) -> bool:
+    """Whether a function is more than a placeholder for the method of a subclass."""
+    return any(isinstance(node, ast.Return | ast.Assign) for node in nodes_in(function[0]))
 
 
 def _is_query(call: ast.Call) -> bool:
