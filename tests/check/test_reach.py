@@ -79,6 +79,7 @@ def test_write_is_reported_until_a_call_reaches_it(load, tmp_path, name, place):
         ("limiter.hit(key)", "if key == 'b': self.recent.update(b=1); self.recent[key] = 1", False),
         ("limiter.hit(key)", f"if key == 'b': {WRITE}", True),
         ("limiter.hit(key)", f"if refresh or key == 'b': {WRITE}", True),
+        ("limiter.hit(key)", "if key == 'b': self.save()\n    def save(self): return super().save()", True),
         ("limiter.hit(key)", f"if self.recent: {WRITE}", True),
         ("limiter.hit(key)", f"if self.hits > 99: {WRITE}; self.hits = 0", True),
         ("limiter.hit(key)", f"refresh = key == 'b'\n        if refresh: {WRITE}", True),
@@ -92,3 +93,10 @@ def test_branch_of_a_library_matters_unless_a_constant_switches_it_off(load, tmp
     (tmp_path / "site-packages/moved.py").write_text(LIBRARY.format(body))
     (tmp_path / "server.py").write_text(SERVER.format(call))
     assert bool(unreached_by(load().handle, "a")) == is_reported
+
+
+def test_library_without_data_has_no_writes(load, tmp_path):
+    decorator = "@cachetools.cached(cachetools.TTLCache(9, 60))"
+    body = "return key if key else hashlib.md5(key).hexdigest()"
+    (tmp_path / "server.py").write_text(f"import cachetools, hashlib\n{decorator}\ndef handle(key): {body}")
+    assert unreached_by(load().handle, "a") == []

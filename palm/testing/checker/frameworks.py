@@ -9,10 +9,11 @@ from palm.sim.timeline.model import Step
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import TOOLS, is_library
 
-_NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg boto3 botocore django django_tasks dns
-    fakeredis google greenlet grpc h11 httpcore httpx jinja2 lupa msgspec numpy opentelemetry pandas peewee psutil
-    psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis requests s3transfer
-    sortedcontainers sqlalchemy sqlmodel structlog typing_extensions urllib3 zmq"""
+_NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg backoff boto3 botocore django django_tasks dns
+    fakeredis google greenlet grpc h11 httpcore httpx jinja2 loguru lupa msgspec numpy opentelemetry pandas peewee
+    prometheus_client psutil psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis
+    requests s3transfer sentry_sdk sortedcontainers sqlalchemy sqlmodel structlog tenacity typing_extensions urllib3
+    zmq"""
 FRAMEWORKS = TOOLS | frozenset(_NAMES.split())
 """The libraries that are not traced, because any use of them skips most of their code. Their globals stay shared."""
 

@@ -67,6 +67,8 @@ def callee_of(name: str, variables: Mapping[str, Any]) -> Callee | None:
     owner = look_up(name.rpartition(".")[0], variables)
     if functions := (*_functions_of(value), *(_methods_of(value).values() if _is_class(value) else ())):
         return Callee("traced", functions)
+    if call := _methods_of(value).get("__call__"):
+        return Callee("traced", (call,))
     if owner is MISSING and callable(value):
         modules = [str(getattr_static(value, "__module__", "") if _is_class(value) else _module_of_function(value))]
     elif type(owner) is ModuleType:

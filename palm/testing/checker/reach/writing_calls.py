@@ -2,7 +2,8 @@
 
 If a run has shown what the call's name refers to, that decides: a function by its source, and a method of an I/O
 library by a list of reads. Otherwise the name has to do. In the user's code, such a call may write unless it is known
-to be harmless. Libraries have many optional features, so there it takes a name such as `execute` or `save`.
+to be harmless. Libraries have many optional features, so there it takes a name such as `execute` or `save`,
+or, in a file that does I/O, an object with a name such as `db`.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ import linecache
 import re
 import sys
 from collections.abc import Iterable
+from functools import cache
 from types import CodeType
 
 from palm.sim.user_code.user_files import is_user_file
-from palm.testing.checker.reach.referents import Callee
+from palm.testing.checker.reach.referents import IO_MODULE, Callee
 from palm.testing.checker.reach.source import Definition, as_call, definitions_in, definitions_of, dotted_name, nodes_in
 from palm.testing.checker.reach.tracing import Executed
 
@@ -31,7 +33,7 @@ _READ = re.compile(
     r"_*a?([hm]?get|is|has|fetch|scan|read|list|to|as|from)\w*|[hlsxz]?(exists|len|card|keys|vals|count|scan(_iter)?)"
     r"|[lxz](rev)?range\w*|p?ttl|smembers|sismember|z(rev)?rank|zscore|lindex|type|time|ping|info|(un)?watch|multi"
     r"|pipeline|reset|disconnect|close|rollback|cursor|atomic|all|filter\w*|exclude|first|last|one\w*|values\w*|only"
-    r"|order_by|select\w*|where|query|scalars?|using|annotate|aggregate|refresh\w*|l?stat|fileno|tell|seek|join\w*"
+    r"|order_by|select\w*|where|query|scalars?|using|annotate|aggregate|refresh\w*|[fl]?stat|strerror|fileno|tell|seek|join\w*"
     r"|walk|r?glob|iterdir|resolve|with_\w+|urandom|fs(path|encode|decode)|json|head|[A-Z]\w*"
 )
 """The functions of I/O libraries that change nothing. Any other is taken to write."""
@@ -55,6 +57,9 @@ class WritingCalls:
     def __init__(self, executed: Executed) -> None:
         self._files = {code.co_filename for code in executed}
         self._callees = {one: visits.callees for code, visits in executed.items() for one in definitions_of(code)}
+        self._files_with_io = {
+            code.co_filename for code, visits in executed.items() for _, callee in visits.callees if callee.kind == "io"
+        }
 
     def may_write(self, call: ast.Call, code: CodeType) -> bool:
         """Whether a call in the function `code` may write."""
@@ -84,18 +89,22 @@ class WritingCalls:
             return False
         is_own = owners in ([], ["self"], ["cls"], ["super"])
         called = [(one, home) for home in sorted({file, *self._files}) for one in definitions_in(home).get(name, ())]
-        if is_own and any(map(_is_implemented, called)):
+        uses_data = is_user_file(file) or file in self._files_with_io or _imports_io(file)
+        is_local = not uses_data and name in definitions_in(file) and not _HANDLE.search(".".join(owners))
+        if (is_own or is_local) and owners != ["super"] and any(map(_is_implemented, called)):
             return self._any_writes(called, seen)
         if owners and _WRITE.match(name):
             return True
-        if _ALSO_ON_CONTAINERS.fullmatch(name) and any(map(_HANDLE.search, owners)):
+        if owners and _is_pure_module(owners[0], file):  # as in `hashlib.md5(data).hexdigest()`
+            return False
+        if uses_data and _ALSO_ON_CONTAINERS.fullmatch(name) and any(map(_HANDLE.search, owners)):
             return True
         if called and (is_own or name not in _HARMLESS):
             return self._any_writes(called, seen)
         if (name in _HARMLESS and isinstance(call.func, ast.Name | ast.Attribute)) or name[:1].isupper():
             return False
-        if is_user_file(file):
-            return True
+        if is_user_file(file) or not uses_data:
+            return uses_data
         if is_own:
             return any(_HANDLE.search(text) or text == "self" for text in (*owners, *map(ast.unparse, call.args)))
         return not _READ.fullmatch(name) and any(map(_HANDLE.search, owners[-1:]))
@@ -124,7 +133,19 @@ def _opens_for_writing(call: ast.Call) -> bool:
     return any(not isinstance(mode, ast.Constant) or not set(str(mode.value)).isdisjoint("wax+") for mode in modes)
 
 
+@cache
+def _imported_by(file: str) -> set[str]:
+    """Return the modules that a file imports whole, and `module.` for those from which it imports names."""
+    text = "".join(linecache.getlines(file))
+    whole = [name.strip() for line in re.findall(r"(?m)^\s*import ([\w., ]+)", text) for name in line.split(",")]
+    return {*whole, *(f"{module}." for module in re.findall(r"(?m)^\s*from ([\w.]+) import", text))}
+
+
+def _imports_io(file: str) -> bool:
+    return any(map(IO_MODULE.match, _imported_by(file)))
+
+
 def _is_pure_module(name: str, file: str) -> bool:
     """Whether a name is that of a standard module without I/O. A variable can have such a name too, as `queue` has."""
-    is_imported = f"import {name}\n" in linecache.getlines(file)
+    is_imported = name in _imported_by(file)
     return is_imported and name in sys.stdlib_module_names and not _IO_MODULE.fullmatch(name)
