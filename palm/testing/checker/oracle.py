@@ -33,7 +33,6 @@ MAX_ID_SOURCES = 6
 """How many counters of a workload are studied. Each takes a run."""
 _WRITTEN = re.compile(r"|OK|True|BEGIN|COMMIT|[1-9]\d* rows?.*|(INSERT 0|UPDATE|DELETE) [1-9]\d*")
 _MESSAGE_KINDS = ("mail", "http", "redis")
-_SERIAL = Script(is_serial=True)
 _UNDECIDED = ("FateUnknown", "DeadLettered")
 """The errors with which PALM tells the caller that a call may or may not have happened."""
 
@@ -66,9 +65,12 @@ class Oracle:
         """`accepted` has the ids of the errors whose outcomes count as serial ones."""
         self._trials, self._workload, self._accepted = trials, workload, accepted
         self._orders = list(dict.fromkeys(permutations(workload.calls)))
+        instances = max(2, len(workload.calls))  # an instance may run only one call at a time
+        self._in_order = Script(is_serial=True, instances=instances)
         # A replay has no other runs from which to learn what the functions do.
         is_first = not all(trials.evidence[function].executed for function in workload.functions)
-        self._plain = [self._run_serially(one, Plan(0), replace(_SERIAL, is_traced=is_first)) for one in self._orders]
+        first = replace(self._in_order, is_traced=is_first)
+        self._plain = [self._run_serially(order, Plan(0), first) for order in self._orders]
         self.reference = self._plain[0].run.timeline
         """A run without faults, which shows what an interrupted function would have done next."""
         self.doubt = ""
@@ -83,9 +85,9 @@ class Oracle:
         """For each function, the places at which it writes in serial runs."""
         for execution in executions:
             self._writes[execution.function].update(own_lines(step) for step in execution.effects if step.writes)
-        self._concurrent = Script(has_tasks=any(map(is_task, executions)))
+        self._concurrent = Script(has_tasks=any(map(is_task, executions)), instances=instances)
         if len(workload.calls) > 1 and self._concurrent.has_tasks:
-            deferring = replace(_SERIAL, defers_tasks=True)
+            deferring = replace(self._in_order, defers_tasks=True)
             self._serial += [self._run_serially(order, Plan(0), deferring) for order in self._orders]
         self._apply_masks()
 
@@ -112,7 +114,7 @@ class Oracle:
     def _settle(self, trial: Trial, has_fault: bool) -> Verdict | None:
         """Judge a run, and make the further runs that could excuse it."""
         if not self._twins and not self._is_serializable(trial):
-            self._learn_masks(1, replace(_SERIAL, is_slow=True))
+            self._learn_masks(1, replace(self._in_order, is_slow=True))
         verdict = self._judge(trial, has_fault)
         if _is_error(verdict) and self._unstudied:
             self._learn_ids()
@@ -162,7 +164,7 @@ class Oracle:
     def _learn_ids(self) -> None:
         for source in self._unstudied[:MAX_ID_SOURCES]:
             twice = self._workload._replace(calls=self._workload.calls * 2)
-            trial = self._trials.run(twice, Plan(0), replace(_SERIAL, advanced=source))
+            trial = self._trials.run(twice, Plan(0), replace(self._in_order, advanced=source))
             self._ids.learn(source, trial.advances, trial.facts)
         self._unstudied = []
         self._apply_masks()
@@ -197,13 +199,13 @@ class Oracle:
     def _confirm_masks(self) -> None:
         if not self._is_confirmed:
             self._is_confirmed = True
-            patient = replace(_SERIAL, is_patient=True)
+            patient = replace(self._in_order, is_patient=True)
             self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
             if len(self._workload.calls) > 1 and not any(map(_has_background_work, self._plain)):
-                hurried = replace(_SERIAL, is_hurried=True)
+                hurried = replace(self._in_order, is_hurried=True)
                 self._serial += [self._run_serially(order, Plan(0), hurried) for order in self._orders]
             for seed, start_s in CONFIRMING_STARTS_S.items():
-                self._learn_masks(seed, replace(_SERIAL, start_s=start_s))
+                self._learn_masks(seed, replace(self._in_order, start_s=start_s))
 
     def _is_serializable(self, trial: Trial) -> bool:
         facts = self._outcome(trial.facts).facts
@@ -283,12 +285,12 @@ class Oracle:
         """The serial runs in which a caller repeats its call, or in which a call or task is delivered twice."""
         calls = self._workload.calls
         orders = dict.fromkeys(order for call in calls for order in permutations((*calls, call)))
-        trials = [self._run_serially(order, Plan(0), _SERIAL) for order in orders]
+        trials = [self._run_serially(order, Plan(0), self._in_order) for order in orders]
         for order, plain in zip(self._orders, self._plain, strict=True):
             for step in plain.run.timeline.steps:
                 if step.kind == RETURN and step.execution in plain.executions:
                     plan = Plan(0, (Point("duplicate", "after", RETURN, step.number),))
-                    trials.append(self._run_serially(order, plan, _SERIAL))
+                    trials.append(self._run_serially(order, plan, self._in_order))
         return [trial for trial in trials if trial.run.error is None]
 
 

@@ -93,6 +93,7 @@ class Script:
         is_traced: Whether to record the code that runs, which is slow.
     """
 
+    instances: int = 2
     is_serial: bool = False
     is_slow: bool = False
     start_s: int = 0
@@ -304,8 +305,8 @@ class _Caller:
         if subject.setup is not None and inspect.iscoroutine(pending := subject.setup(sim)):
             sim.complete(pending)
         service_s = 0.06 if self._script.is_slow else None
-        functions = list(subject.signatures)
-        sim.serve(subject.server, name=subject.name, instances=2, functions=functions, service_s=service_s)
+        functions, instances = list(subject.signatures), self._script.instances
+        sim.serve(subject.server, name=subject.name, instances=instances, functions=functions, service_s=service_s)
         if self._script.has_tasks:
             start_workers(sim)
         sim.let_servers_start()
