@@ -2,7 +2,6 @@
 
 from datetime import date
 from decimal import Decimal
-from importlib.util import find_spec
 from typing import Annotated, Literal
 from uuid import UUID
 
@@ -35,7 +34,7 @@ HINTS = [
     Annotated[Decimal, Field(gt=5, decimal_places=2)],
     Annotated[list[Line], Field(min_length=2)],
     Annotated[int, msgspec.Meta(ge=18, le=99)],
-    pytest.param(EmailStr, marks=pytest.mark.skipif(not find_spec("email_validator"), reason="needs email-validator")),
+    EmailStr,
 ]
 
 
