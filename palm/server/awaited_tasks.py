@@ -75,6 +75,12 @@ def scopes_of(task: Any) -> set[Any]:
     return scopes
 
 
+def is_handling(kind: type[BaseException], task: Any) -> bool:
+    """Return whether a waiting task is in an `except` or `finally` block for such an exception, or a group with one."""
+    errors = [value for value in gc.get_referents(*_suspended_in(task)) if issubclass(type(value), BaseException)]
+    return bool(errors) and BaseExceptionGroup("", errors).subgroup(kind) is not None
+
+
 def _owner_of(task: Any) -> TaskRef | None:
     """Return the only task that waits for the task of this `TaskRef`."""
     # The simulator's event loop keeps track of every task, but does not wait for it.

@@ -25,7 +25,7 @@ from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.runtime.user_code.scope import complete
-from palm.server.awaited_tasks import current_task
+from palm.server.awaited_tasks import current_task, is_handling
 from palm.server.cancellation import (
     ORIGIN,
     BlockingWait,
@@ -233,6 +233,7 @@ def _note_cancellation(work: Work, index: int, error: BaseException | None) -> N
     """Treat a `JobCancelled` as a request that the function has seen: it may catch it, and return a partial result."""
     if isinstance(error, JobCancelled) and work.invocation is not None:
         work.invocation.mark_seen(index)
+        work.is_unwinding = partial(is_handling, JobCancelled)
 
 
 async def _on_stream_error(work: Work, index: int, origin: Origin, error: BaseException) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -159,6 +160,16 @@ class Front(palm.RegisteredServer):
         EVENTS.append("whole")
         yield "item"
 
+    async def idles_after_a_stop(self, where: str) -> AsyncIterator[str]:
+        try:
+            with suppress(JobCancelled) if where == "body" else nullcontext():
+                await self.acall("back.polls", 3)
+            await asyncio.sleep(30)
+            yield "item"
+        finally:
+            await asyncio.sleep(7 if where == "finally" else 0)
+            EVENTS.append("closed")
+
     async def idles_in(self, how: str) -> AsyncIterator[str]:
         try:
             if how == "task":
@@ -285,6 +296,11 @@ def test_nested_function_knows_how_long_the_first_caller_waits() -> None:
 @pytest.mark.parametrize(("seconds", "events"), [(5.5, ["whole"]), (6.5, [])])
 def test_async_generator_has_five_seconds_for_its_next_item(seconds: float, events: list[str]) -> None:
     assert leave("idles", seconds) == events
+
+
+@pytest.mark.parametrize("where", ["body", "finally"])
+def test_generator_whose_call_has_stopped_is_cancelled_only_outside_its_clean_up(where: str) -> None:
+    assert leave("idles_after_a_stop", where, then_s=8) == ["closed"]
 
 
 @pytest.mark.parametrize("how", ["task", "queued call"])

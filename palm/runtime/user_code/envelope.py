@@ -85,6 +85,8 @@ class Work(Struct):
     idle_timer: Any = None
     """The asyncio timer that cancels such a generator."""
     is_idle_cancelled: bool = False
+    is_unwinding: Callable[[Any], bool] | None = None
+    """Set once a nested call has been stopped. Returns whether this asyncio task is still handling that exception."""
     later_calls_end_at: int | None = None
     """In a child process, the time (ns) at which the function stops waiting for calls made after its cancellation."""
     is_in_final_grace: bool = False
@@ -175,6 +177,9 @@ class Work(Struct):
     def _cancel_idle(self, task: Any) -> None:
         """Cancel a generator that is still waiting for its next item, but not a task or call that it is awaiting."""
         if task.cancelling():
+            return
+        if self.is_unwinding is not None and self.is_unwinding(task):  # it is cleaning up, and not waiting for an item
+            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, self._cancel_idle, task)
             return
         self.is_idle_cancelled = True
         awaited = task._fut_waiter
