@@ -222,7 +222,7 @@ def judge_calls(program: dict, old: dict, new: dict, now: dict) -> Difference | 
     stopped = {effect for effect in effects - before if effect.endswith("stopped")}
     if program["cancellable"] is None:
         # A program of 0.5.0 that polls must still stop.
-        missed = {effect for effect in since - effects if effect.endswith("stopped")}
+        missed = {effect for effect in since - finished(since) if effect.replace("stopped", "done") in effects}
         if set(steps_with(missed, "stopped", program)) & set(AWAITED_STEPS):
             return None
     if effects == before:
@@ -251,6 +251,10 @@ def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | No
     if program["kind"] == "ReduceServer" and raising & set(program["payloads"]) and now == new:
         return accepted.REDUCER_FAILS_KEY
     is_reducer_poisoned = program["kind"] == "ReduceServer" and "-2" in program["payloads"]
+    if is_reducer_poisoned and "-1" in program["payloads"] and program["checked_in"] == "work":
+        # Both differences apply: the result is that of 0.4.0, without the total of the key whose function raised.
+        odd_total = sum(int(payload) for payload in program["payloads"] if payload in ("1", "3", "5"))
+        old = old | {"results": sorted((Counter(old["results"]) - Counter([f"b'{odd_total}'"])).elements())}
     return accepted.POISON_IS_DEAD_LETTERED if is_reducer_poisoned and now == old else None
 
 
