@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from math import ceil
 
-from palm.core.message import Header, PayloadForm, Peer
+from palm.core.message import Header, JobId, PayloadForm, Peer
 from palm.core.parallel.work_queue import Backlog, WorkUnit
 from palm.core.parallel.worker_state import AssignedSpan, Worker
 
@@ -89,10 +89,22 @@ class SpanPlanner:
         window, kind = worker.destination.windows[flow], (flow, span.header.form)
         if window.in_flight:
             return max(0, window.in_flight - (now - span.started_at) / self._message_ns.get(kind, SHORT_SPAN_NS))
-        del worker.spans[flow]
-        if finished := window.finished_total - span.finished_before:
-            self._message_ns[kind] = max(1, window.progress_at - span.started_at) / finished
+        self._end_span(worker, flow)
         return 0
+
+    def _end_span(self, worker: Worker, flow: int) -> None:
+        """Forget a worker's span, and measure it if all of its messages have finished."""
+        span, window = worker.spans.pop(flow), worker.destination.windows[flow]
+        finished = window.finished_total - span.finished_before
+        if finished and not window.in_flight:
+            self._message_ns[flow, span.header.form] = max(1, window.progress_at - span.started_at) / finished
+
+    def drop_job(self, job: JobId) -> None:
+        """Forget the spans of a job that has ended. Only their measurements are kept, for later jobs."""
+        for worker in self._workers:
+            for flow, span in list(worker.spans.items()):
+                if span.header.job == job:
+                    self._end_span(worker, flow)
 
     def pop_recalls(self, now: int) -> list[tuple[Peer, int]]:
         """Return the worker and flow of each span that should end early. Each span is returned once."""
