@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.users_project import command
 
 TESTS = """
@@ -30,6 +32,7 @@ def test_hangs(): threading.Event().wait()
 """
 
 
+@pytest.mark.long
 def test_failures_deaths_output_and_warnings_are_reported(tmp_path: Path) -> None:
     (tmp_path / "test_one.py").write_text(TESTS)
     (tmp_path / "test_two.py").write_text(OTHER_TESTS)
