@@ -25,10 +25,10 @@ from palm.core.event import (
     Offered,
     SourceEnded,
 )
-from palm.core.message import Batch, GiveBack, Header, Peer, Ping, Pong, Recall, Status, Welcome
+from palm.core.message import Batch, GiveBack, Header, Instance, Peer, Ping, Pong, Recall, Status, Welcome
 from palm.core.overload import encode_overloaded
 from palm.testing.harness import items
-from tests.core.nodes import Client, instance_of, latest_ping
+from tests.core.nodes import OTHER_CLIENT, Client, instance_of, latest_ping
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
@@ -62,6 +62,8 @@ class ClientMachine(RuleBasedStateMachine):
         self.client = Client()
         self.lives = Counter({"one": 0, "two": 0})
         self.up: dict[Peer, str] = {}
+        self.records: dict[Peer, Instance] = {}
+        self.terms = Counter[str]()  # 0 until a server has had a leader
         self.in_flight = Counter[Peer]()
         self.sends: list[Send] = []
         self.sent = Counter[int]()
@@ -110,6 +112,7 @@ class ClientMachine(RuleBasedStateMachine):
                 statuses = effect.statuses or [0] * len(effect.sequences)
                 for sequence, payload, status in zip(effect.sequences, effect.payloads, statuses, strict=True):
                     assert sequence not in self.ends[effect.number], "ended twice"
+                    assert payload != b"stray", "another job's result was delivered"
                     assert sequence < self.sent[effect.number]
                     self.ends[effect.number][sequence] = status
                     self.unconsumed[effect.number].append((status, len(payload) if status == 0 else 0))
@@ -138,8 +141,8 @@ class ClientMachine(RuleBasedStateMachine):
 
     def start(self, server: str) -> None:
         self.lives[server] += 1
-        instance = instance_of(server, self.lives[server])
-        self.up[instance.peer] = server
+        instance = replace(instance_of(server, self.lives[server]), role="worker" if self.terms[server] else "")
+        self.up[instance.peer], self.records[instance.peer] = server, instance
         self.post(InstanceUp(instance), ControlReceived(instance.peer, Welcome(1)))
 
     @precondition(lambda self: self.up)
@@ -148,11 +151,35 @@ class ClientMachine(RuleBasedStateMachine):
         peer = data.draw(st.sampled_from(sorted(self.up)))
         server = self.up.pop(peer)
         if clean:
-            index = int(peer.split("-")[1])
             self.up[peer] = server
-            self.post(InstanceUp(instance_of(server, index, draining=True)))
+            self.post(InstanceUp(replace(self.records[peer], draining=True)))
             del self.up[peer]
         self.post(InstanceDown(server, peer))
+
+    @rule(server=SERVERS, is_silent=st.booleans())
+    def replace_leader(self, server: str, is_silent: bool) -> None:
+        """Elect another leader while all jobs have messages. The former one steps down, or has fallen silent."""
+        self.instance_up(server)
+        former, *others = [peer for peer in self.up if self.up[peer] == server]
+        self.elect(former)
+        for number in (1, 2, 3):
+            self.offer(number, 1, [])
+        for _ in range(6 if is_silent and others else 0):
+            self.check_effects(self.client.advance(0.5))
+            self.post(*(self.pong(peer) for peer in self.up if peer != former))
+        if is_silent and others and self.sent[2] > len(self.ends[2]):
+            reach(f"a silent leader of {server} is replaced during an at-most-once message")
+        for peer in others[-1:]:
+            self.elect(peer)
+
+    def elect(self, leader: Peer) -> None:
+        server = self.up[leader]
+        self.terms[server] += 1
+        for peer in [peer for peer in self.up if self.up[peer] == server and peer != leader]:
+            self.records[peer] = replace(self.records[peer], role="worker")
+            self.post(InstanceUp(self.records[peer]))
+        self.records[leader] = replace(self.records[leader], role="leader", term=self.terms[server])
+        self.post(InstanceUp(self.records[leader]))
 
     @precondition(lambda self: self.up)
     @rule(data=st.data(), in_flight=st.integers(0, 2))
@@ -188,9 +215,9 @@ class ClientMachine(RuleBasedStateMachine):
             self.post(Offered(number, payloads, withheld=withheld, affinities=keys if any(keys) else None))
 
     def idle_instances(self, number: int) -> list[Peer]:
-        """Return the first server's usable instances if nothing is open and all are healthy, or else nothing."""
+        """Return the first server's usable instances if they are idle, healthy and have no leader, or else nothing."""
         node = self.client.node
-        if any(job.open_messages for job in node.jobs.values()):
+        if self.terms["one"] or any(job.open_messages for job in node.jobs.values()):
             return []
         links = [link for link in node.instances() if link.instance.server == "one" and link.usable]
         for link in links:
@@ -227,17 +254,28 @@ class ClientMachine(RuleBasedStateMachine):
             assert self.ends[number][sequence] == (Status.EXPIRED if is_shed else Status.OK)
             self.take_outcomes(number, 1)
 
-    @rule(number=st.integers(1, 3), count=st.integers(1, 4))
-    def call_one_at_a_time(self, number: int, count: int) -> None:
+    @rule(number=st.integers(1, 3), count=st.integers(1, 4), has_strays=st.booleans())
+    def call_one_at_a_time(self, number: int, count: int, has_strays: bool) -> None:
         """Offer single messages and answer each at once, which is the work of the fast path."""
         for _ in range(count):
             before = len(self.sends)
             self.offer(number, 1, [])
             for send in self.sends[before:]:
+                if has_strays:
+                    self.receive_strays(send)
                 sequences = list(send.batch.sequences)
                 answers = Batch(send.batch.header.at_stage(2), 0, sequences, [b"r"] * len(sequences))
                 self.post(BatchReceived(send.peer, answers))
             self.take_outcomes(number, 1)
+
+    def receive_strays(self, send: Send) -> None:
+        """A result ends no message unless it is for exactly that job, of this incarnation of this client."""
+        job, route = send.batch.header.job, send.batch.header.route
+        if job.number in self.client.node.fast_path.plans:
+            reach("a stray result meets the fast path")
+        for difference in {"incarnation": job.incarnation + 1}, {"client": OTHER_CLIENT}, {"number": 9}:
+            stray = Batch(Header(job._replace(**difference), route, 2), 0, [send.batch.sequences[0]], [b"stray"])
+            self.post(BatchReceived(send.peer, stray))
 
     @precondition(lambda self: self.sends)
     @rule(data=st.data(), statuses=st.lists(st.sampled_from(ANSWERS), min_size=8, max_size=8), twice=st.booleans())
@@ -364,6 +402,8 @@ class ClientMachine(RuleBasedStateMachine):
         self.in_flight.clear()
         for server in ("one", "two"):
             self.start(server)  # the existing instances may be draining
+            if self.terms[server]:
+                self.elect([*self.up][-1])
         self.source_ended |= {1, 2, 3}
         self.post(*(SourceEnded(number) for number in (1, 2, 3)))
         # A message at a silent instance is resent within 20 s. An at-most-once one fails within 12 such timeouts.
@@ -389,6 +429,10 @@ TestClientMachine = ClientMachine.TestCase
 TestClientMachine.pytestmark = [
     pytest.mark.reaches("Offered on the fast path", "BatchReceived on the fast path"),
     pytest.mark.reaches("a key chose among instances", "a shed call moved on"),
+    pytest.mark.reaches("a stray result meets the fast path"),
+    pytest.mark.reaches(
+        *(f"a silent leader of {server} is replaced during an at-most-once message" for server in ("one", "two"))
+    ),
 ]
 TestClientMachine.settings = settings(
     max_examples=1000 if ALL else 60,

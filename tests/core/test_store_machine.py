@@ -11,7 +11,14 @@ from typing import Iterator
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from palm.core.effect import WriteReplicaSet
 from palm.core.event import InstanceDown, ReplicaSetWritten
@@ -218,6 +225,38 @@ class Stores(RuleBasedStateMachine):
             world.deliver_all()
         self.process_replies()
 
+    @rule(which=SOME, fate=st.sampled_from(["slow", "unsaid"]), is_cut_off=st.booleans())
+    def write_while_a_replica_joins(self, which: int, fate: str, is_cut_off: bool) -> None:
+        """Have the registry list a returning replica before the primary knows that. Meanwhile, the callers write."""
+        world = self.world
+        self.run_without_faults(4)
+        if which == self.leading() or which >= len(world.alive) or world.record is None:
+            return
+        primary, joiner = list(world.alive)[self.leading()], list(world.alive)[which]
+        world.partitioned = joiner
+        for _ in range(8):
+            self.run_without_faults(1)
+            self.wait(0.5)
+        world.partitioned, requests = None, world.processes[primary].registry_requests
+        for _ in range(8):
+            self.run_without_faults(1)
+            if requests:
+                break
+            self.wait(0.5)
+        if not (requests and isinstance(requests[0], WriteReplicaSet)):
+            return
+        reach("callers write while a replica joins")
+        ask = requests.pop(0)
+        revision = world.write(ask)
+        if fate == "unsaid":
+            world.post(primary, ReplicaSetWritten(ask.term, ask.record, None))
+        world.partitioned = joiner if is_cut_off else None
+        for _ in range(4):
+            self.run_without_faults(1)
+            self.listed_replicas_have_every_acknowledged_write()
+        if fate == "slow":
+            world.post(primary, ReplicaSetWritten(ask.term, ask.record, revision))
+
     @rule(seconds=st.sampled_from([0.01, 0.5, 0.5, 1.0, 3.0]))
     def wait(self, seconds: float) -> None:
         for peer, process in list(self.world.processes.items()):
@@ -288,6 +327,15 @@ class Stores(RuleBasedStateMachine):
         lead = self.world.lead
         return next((at for at, peer in enumerate(self.world.alive) if lead and peer == lead.holder), 0)
 
+    @invariant()
+    def listed_replicas_have_every_acknowledged_write(self) -> None:
+        """The next primary may recover from any one of them."""
+        listed = {member.copy for member in self.world.record.members} if self.world.record else set()
+        for process in self.world.processes.values():
+            if (replica := process.node.replica).name in listed:
+                item = replica.store.items.get(KEY)
+                assert (len(item.value) if item else 0) >= self.length, f"{replica.name} lacks an acknowledged write"
+
     # -- healed -------------------------------------------------------------------------------------------------------
 
     def teardown(self) -> None:
@@ -338,6 +386,7 @@ TestStores.pytestmark = [
         "a write is refused",
         "a crash during a write to disk",
         "a delayed write to the registry",
+        "callers write while a replica joins",
     )
 ]
 TestStores.settings = settings(SETTINGS, max_examples=scaled(160))
