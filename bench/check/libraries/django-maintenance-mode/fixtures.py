@@ -1,0 +1,2 @@
+def prepare(sim):
+    (sim.folder / "maintenance.txt").write_text("1")
