@@ -1,7 +1,10 @@
 """Runs `palm check` on bugs in published libraries, and on their fixes: `python -m bench.check.published`.
 
-Each folder in `libraries` holds a model-written server that calls one library, and a `case.json` that names the public
-report and the two releases. uv installs each release into a temporary folder. One line of JSON is printed for each.
+Each library's folder holds a model-written server, and a `case.json` that names the source and the two releases. uv
+installs each release into a temporary folder. One line of JSON is printed for each.
+
+`libraries/held_out` measures accuracy. The rules were developed on `libraries/development`, so those say little about
+new code, and are checked only by name.
 """
 
 from __future__ import annotations
@@ -58,9 +61,12 @@ def verdict_of(report: dict[str, Any]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--max-runs", type=int, default=300, help="runs for each release (default: %(default)d)")
-    parser.add_argument("names", nargs="*", help="libraries to check (default: all)")
+    parser.add_argument("names", nargs="*", help="libraries to check (default: all that are held out)")
     args = parser.parse_args()
-    folders = [LIBRARIES / name for name in args.names] or sorted(LIBRARIES.iterdir())
+    known = {case.parent.name: case.parent for case in LIBRARIES.glob("*/*/case.json")}
+    if unknown := sorted(set(args.names) - set(known)):
+        parser.error(f"no such library: {', '.join(unknown)}")
+    folders = [known[name] for name in args.names] or sorted((LIBRARIES / "held_out").iterdir())
     totals: Counter[tuple[str, str]] = Counter()
     for folder in folders:
         for release in ("buggy", "fixed"):
