@@ -127,7 +127,7 @@ def test_accepted_error_hides_no_other(check_code):
     [seen] = check_code(JOBS, "--json", "--max-runs=30").report["errors"]
     accepted = check_code(f"# moved down a line\n{JOBS}", "--json", "--accept", seen["id"], "--max-runs=110")
     assert (accepted.returncode, accepted.report["accepted"]) == (0, [seen["id"]]), accepted.stdout
-    [other] = check_code(JOBS.replace('b"done"', 'b"corrupt", b"done"'), "--json", "--max-runs=60").report["errors"]
+    [other] = check_code(JOBS.replace('b"done"', 'b"corrupt", b"done"'), "--json", "--max-runs=70").report["errors"]
     assert other["extra"] == ['result status {}: "corrupt"']
 
 

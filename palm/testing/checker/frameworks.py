@@ -14,7 +14,9 @@ _NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg backoff 
     prometheus_client psutil psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis
     requests s3transfer sentry_sdk sortedcontainers sqlalchemy sqlmodel structlog tenacity typing_extensions urllib3
     zmq"""
-FRAMEWORKS = TOOLS | frozenset(_NAMES.split())
+_THEIR_PARTS = """aiohappyeyeballs aiosignal async_timeout certifi charset_normalizer frozenlist hiredis idna jmespath
+    multidict propcache sniffio sqlparse yarl"""
+FRAMEWORKS = TOOLS | frozenset((*_NAMES.split(), *_THEIR_PARTS.split()))
 """The libraries that are not traced, because any use of them skips most of their code. Their globals stay shared."""
 
 
