@@ -127,7 +127,7 @@ def test_accepted_error_hides_no_other(check_code):
     [seen] = check_code(JOBS, "--json", "--max-runs=30").report["errors"]
     accepted = check_code(f"# moved down a line\n{JOBS}", "--json", "--accept", seen["id"], "--max-runs=110")
     assert (accepted.returncode, accepted.report["accepted"]) == (0, [seen["id"]]), accepted.stdout
-    [other] = check_code(JOBS.replace('b"done"', 'b"corrupt", b"done"'), "--json", "--max-runs=70").report["errors"]
+    [other] = check_code(JOBS.replace('b"done"', 'b"corrupt", b"done"'), "--json", "--max-runs=90").report["errors"]
     assert other["extra"] == ['result status {}: "corrupt"']
 
 
@@ -145,6 +145,13 @@ def test_pass_states_its_bound_and_a_larger_budget_finds_a_bug_of_three_calls(ch
     assert "Checked means two concurrent calls" in check_code(server("pass")).stdout
     errors = check_code(code, "--json", "--max-runs=300").report["errors"]
     assert 3 in [len(error["calls"]) for error in errors]
+
+
+@pytest.mark.long
+def test_rewriting_the_same_value_races_with_a_reader(check_code):
+    code = server("self.store.delete('on')\nself.store.put('on', b'1')")
+    code += "    @palm.rpc\n    def is_on(self) -> bool:\n        return bool(self.store.get('on'))\n"
+    assert "error: race in add and is_on" in check_code(code, "--max-runs=90").stdout
 
 
 def test_server_of_the_tutorial_gets_a_call_to_complete(check, tmp_path):

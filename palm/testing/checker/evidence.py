@@ -39,7 +39,7 @@ class Evidence:
         for step in steps:
             self._has_read = self._has_read or not step.writes
             has_succeeded = step.is_done and not step.outcome.startswith(("raised", "error"))
-            if step.writes and has_succeeded and not self.has_written and _is_about_data(step):
+            if step.writes and has_succeeded and not self.has_written and is_about_data(step):
                 # SQLite counts the rows of a statement with RETURNING only as they are fetched.
                 if not _NO_ROWS.match(step.outcome) or "RETURNING" in str(step.statements).upper():
                     self.has_written, self._unreached = True, None
@@ -59,7 +59,7 @@ class Evidence:
         return None if self.has_written else self._idle_update
 
 
-def _is_about_data(step: Step) -> bool:
+def is_about_data(step: Step) -> bool:
     """Whether a step is more than the start or end of a transaction, or the enqueueing of a task."""
     if step.statements:
         return any(not target.name.startswith("palm_") for target in targets_of(step))

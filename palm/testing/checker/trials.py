@@ -49,6 +49,8 @@ LONGEST_WAIT_S = 600
 """The limit for calls and tasks, and the time that leases get to expire before a patient caller retries."""
 FREE_RUNS = 2
 """The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
+LOOP_ROUNDS = 3
+"""How many writes of a loop count as different operations, each of which needs its delays and faults."""
 EXIT = "process exit"
 """The error of a call that has failed because the server ended its own process."""
 _CLOSED_CONNECTION = re.compile(r"(?i)(connection|cursor) (is|already|was) (closed|lost)|can't reconnect until")
@@ -239,8 +241,10 @@ class Trials:
             trial.problem = trial.problem or describe_error(run.error)
         if trial.exit and script.is_serial and not plan.points:
             trial.problem = trial.problem or f"the process exits at {trial.exit}"
-        # One line of the user's can lead to many operations in a helper or a library.
-        run.opportunities = [one._replace(site=(one.site, one.step.stack)) for one in run.opportunities]
+        # One line of the user's can lead to many operations in a helper, a library or a loop.
+        run.opportunities = [
+            one._replace(site=(one.site, one.step.stack, _round_of(one.step))) for one in run.opportunities
+        ]
         return trial
 
     def _add_evidence(self, functions: Sequence[str], trial: Trial, *, is_plain: bool) -> None:
@@ -257,6 +261,14 @@ class Trials:
 
 def is_task(execution: Execution) -> bool:
     return isinstance(execution.message, tuple) and isinstance(execution.message[0], str)
+
+
+def _round_of(step: Step) -> int:
+    """Return how often a call has already written at the place of a write, up to the last round that counts."""
+    if step.execution is None or not step.writes:
+        return 0
+    earlier = [one for one in step.execution.effects if one.writes and one.index < step.index]
+    return min(sum(one.stack == step.stack and one.kind == step.kind for one in earlier), LOOP_ROUNDS - 1)
 
 
 class _Caller:

@@ -19,6 +19,7 @@ from palm.sim.timeline.targets import targets_of
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.frameworks import own_lines
 from palm.testing.checker.generated_ids import sources_in
 from palm.testing.checker.trials import Script, Trial, Trials, is_task
@@ -153,6 +154,10 @@ class Workloads:
                     yield Ranked(rank + 4, workload, True)
                     if partner.function != function:
                         yield Ranked(rank + 5, Workload(case.before, tuple(sorted((call, call, partner)))), False)
+            elif any(step.writes and is_about_data(step) for step in case.trial.effects):
+                # The call writes what is there already, but another function may see it half done.
+                for partner in (other for other in self._partners(case) if other.function != function):
+                    yield Ranked(rank + 0.25, Workload(case.before, tuple(sorted((call, partner)))), False)
 
     def _run(self, before: tuple[Call, ...], calls: Sequence[Call]) -> Trial:
         return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True, is_traced=True))
