@@ -102,7 +102,7 @@ def tables():
     """The known traps and some random tables. All tests use the same ones, because generating them is slow."""
     generated = []
 
-    @settings(max_examples=scaled(4), phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+    @settings(max_examples=scaled(12), phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     @given(TABLES)
     def generate(table):
         generated.append(table)
