@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import json
+import tempfile
 import threading
 import time
+from collections.abc import Iterator
 
 import pytest
 
 from palm import Client
 from palm.errors import JobCancelled
 from tests.support.cluster import Cluster, wait_until
+
+
+@pytest.fixture(autouse=True)
+def own_machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Hide the instances of concurrent tests, because `palm why` lists any on this machine that is not ready."""
+    with tempfile.TemporaryDirectory() as folder:  # `tmp_path` is too long for a socket
+        monkeypatch.setenv("TMPDIR", folder)
+        yield
 
 
 def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:

@@ -37,10 +37,16 @@ KNOWS_INTERNALS = (
 DJANGO_PROJECT = "tests/django/project/"
 """One released test runs the tests of this folder in a pytest process of its own."""
 
+PLAIN_START = """
+def start_palm(arguments, stdin, out, errors, host=None):
+    command = [sys.executable, "-P", "-m", "palm", *arguments]
+    return subprocess.Popen(command, stdin=stdin or subprocess.DEVNULL, stdout=out, stderr=errors)
+"""
+
 
 def main(arguments: list[str]) -> int:
     split = arguments.index("--") if "--" in arguments else len(arguments)
-    releases, options = arguments[:split] or RELEASES, arguments[split + 1 :] or ["--numprocesses=4"]
+    releases, options = arguments[:split] or RELEASES[::-1], arguments[split + 1 :] or ["--numprocesses=4"]
     regressions = [f"{release} {test}" for release in releases for test in regressions_since(release, options)]
     print(*regressions, f"{len(regressions)} released tests fail without an accepted difference", sep="\n")
     return bool(regressions)
@@ -52,6 +58,7 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
         extract(release, folder)
         configure_django_project(folder)
         allow_new_metrics(folder)
+        replace_fork_server(folder)
         shutil.rmtree(folder / "palm")
         shutil.copytree(ROOT / "palm", folder / "palm")
         failed = [test for test in failed_tests(folder, options) if not is_accepted(test)]
@@ -77,6 +84,13 @@ def allow_new_metrics(folder: Path) -> None:
     """Require the metrics that the release's manual lists, instead of exactly those."""
     if (test := folder / "tests/gateway/test_prometheus.py").exists():
         test.write_text(test.read_text().replace(".read_text())) == exported", ".read_text())) <= exported"))
+
+
+def replace_fork_server(folder: Path) -> None:
+    """Make the tests of 0.2.0 start `palm` as users do. Their faster way depends on that release's internals."""
+    helpers = folder / "tests/support/cluster.py"
+    if "palm.net.fork_server" in (source := helpers.read_text()):
+        helpers.write_text(source + PLAIN_START)
 
 
 def extract(release: str, folder: Path, *paths: str) -> None:

@@ -15,6 +15,8 @@ import builtins
 import importlib
 import os
 import re
+import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -24,12 +26,34 @@ from unittest.mock import MagicMock
 import pytest
 
 PUBLIC_MODULES = re.compile(r"palm(\.(errors|testing(\.strategies)?|django(\.testing)?|otel|cli\.main))?")
+MOVED_HELPERS = {
+    "EPOCH_NS": "palm.sim.user_code.system.import_time",
+    "Ports": "palm.real.etcd",
+    "command": "palm.process.palm_command",
+    "environment": "palm.process.palm_command",
+}
+"""The internals with which public tests read the simulated clock and start processes, and their present modules."""
 _import = builtins.__import__
 _TESTS = f"{Path(__file__).with_name('tests')}/"
 
 
 def pytest_load_initial_conftests() -> None:
     builtins.__import__ = _import_or_placeholder
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "long: release 0.1.0 lacks this mark")
+
+
+@pytest.fixture(autouse=True)
+def own_machine(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Hide the instances of concurrent tests from `palm why`, as in today's test of that command."""
+    if request.path.name != "test_why.py":
+        yield
+        return
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TMPDIR", folder)
+        yield
 
 
 def _import_or_placeholder(name, globals=None, locals=None, fromlist=(), level=0):
@@ -43,8 +67,9 @@ def _import_or_placeholder(name, globals=None, locals=None, fromlist=(), level=0
 
 
 def _get_or_mock(module: object, name: str) -> object:
-    if module is None and name == "EPOCH_NS":  # helpers of public tests read the simulated clock with it
-        module = importlib.import_module("palm.sim.user_code.system.import_time")
+    if name in MOVED_HELPERS and not hasattr(module, name):
+        with suppress(ImportError):  # the judge is an earlier release
+            module = importlib.import_module(MOVED_HELPERS[name])
     return getattr(module, name) if hasattr(module, name) else MagicMock(name=f"moved internal {name}")
 
 
