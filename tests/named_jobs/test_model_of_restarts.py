@@ -1,4 +1,4 @@
-"""What a named job promises its source, its sinks and its operator holds wherever its client is killed.
+"""A named job keeps its guarantees to its source, sinks and operator, at whichever step its client is killed.
 
 `test_model.py` compares the final contents of the sinks, after faults at random times. Here the jobs are small, the
 kills come at the job's own steps, and every call of the source and the sinks is checked.

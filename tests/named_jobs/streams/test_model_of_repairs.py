@@ -88,7 +88,7 @@ class Judge:
 
 TIMES = [1, 4, 9, 10, 12, 20, 22, 35]
 REPAIRS = [(), ("reset",), ("reset",), ("reset to 10",), ("replay",), ("reset", "replay")]
-"""What the operator does between two runs."""
+"""The operator's possible commands between two runs."""
 
 
 @pytest.mark.reaches(

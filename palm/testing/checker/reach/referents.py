@@ -35,7 +35,7 @@ _TABLES = (dict, list, tuple, set, frozenset)
 
 
 class Callee(NamedTuple):
-    """What a call runs: traced `functions`, or else something of an I/O library or of the plain standard library."""
+    """The target of a call: traced `functions`, an I/O library, or a part of the standard library without I/O."""
 
     kind: Literal["traced", "io", "plain"]
     functions: tuple[CodeType, ...] = ()

@@ -24,11 +24,11 @@ _CONSTANT_TYPES = (type(None), bool, int, float, str, bytes)
 
 @dataclass(slots=True)
 class Visits:
-    """What is known of a function that has been entered.
+    """The coverage of one function that has been called.
 
     Attributes:
         offsets: The instructions that have run.
-        callees: What its dotted names call, where that is known.
+        callees: The known targets of the dotted names that it calls.
         choices: The functions that it refers to without calling them by name, and the expressions that do so.
         callers: The code and offset of each call of it. Only libraries have this.
         values: The values of its parameters and of the attributes of `self` that its conditions use, with MISSING for
