@@ -66,7 +66,7 @@ def main() -> None:
     known = {case.parent.name: case.parent for case in LIBRARIES.glob("*/*/case.json")}
     if unknown := sorted(set(args.names) - set(known)):
         parser.error(f"no such library: {', '.join(unknown)}")
-    folders = [known[name] for name in args.names] or sorted((LIBRARIES / "held_out").iterdir())
+    folders = [known[name] for name in args.names] or sorted(LIBRARIES.glob("held_out/*"))
     totals: Counter[tuple[str, str]] = Counter()
     for folder in folders:
         for release in ("buggy", "fixed"):
