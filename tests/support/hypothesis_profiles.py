@@ -19,9 +19,11 @@ settings.load_profile("palm")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("hypothesis_seed", None) is not None:  # `derandomize` would make Hypothesis ignore the seed
-        settings.register_profile("seeded", settings.default, derandomize=False, database=None)
-        settings.load_profile("seeded")
+    if config.getoption("hypothesis_seed", None) is None:
+        return
+    for name in ("palm", "first"):  # `derandomize` would make Hypothesis ignore the seed
+        settings.register_profile(name, settings.get_profile(name), derandomize=False, database=None)
+    settings.load_profile(config.getoption("hypothesis_profile") or "palm")
 
 
 def pytest_sessionstart() -> None:
