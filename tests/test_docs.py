@@ -340,5 +340,5 @@ def test_changelog_dates_every_release_and_names_its_commit() -> None:
 
 
 def test_named_jobs_have_one_name() -> None:
-    files = [*PAGES, *(ROOT / "palm").rglob("*.py")]
+    files = [*PAGES, *(ROOT / "palm").rglob("*.py"), *(ROOT / "scenarios").rglob("*.py")]
     assert [name_of(file) for file in files if re.search(r"(?i)durable\s+job", file.read_text(encoding="utf-8"))] == []

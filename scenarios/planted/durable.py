@@ -1,6 +1,4 @@
-"""Planted (deliberately inserted) bugs in durable jobs, which record their progress so that they can resume after a
-restart.
-"""
+"""Planted bugs in named jobs, which record their progress so that they can resume after a restart."""
 
 from __future__ import annotations
 
