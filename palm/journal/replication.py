@@ -21,6 +21,13 @@ PostgreSQL waits only if the transaction has written to the write-ahead log. An 
 lock or needing a right to any table.
 """
 
+CONFIRM_WRITE = AWAIT_STANDBYS.replace(
+    "BEGIN", "BEGIN IF current_setting('transaction_read_only') = 'on' THEN RAISE read_only_sql_transaction; END IF;", 1
+)
+"""Like `AWAIT_STANDBYS`, but fails if the server has been made read-only since the session began. A write transaction
+that finds its work done runs no other statement that would fail there.
+"""
+
 MAY_BE_BEHIND = (
     "CASE WHEN pg_is_in_recovery() THEN true WHEN current_setting('default_transaction_read_only') = 'off' THEN false "
     "ELSE (SELECT source NOT IN ('user', 'database user', 'client', 'session') FROM pg_settings "
