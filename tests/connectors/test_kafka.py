@@ -11,7 +11,9 @@ from contextlib import closing
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache
+from itertools import cycle
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import msgspec
@@ -32,8 +34,11 @@ from palm.named_jobs.connector import JobContext
 from palm.testing import Simulation
 from tests.connectors import stream_servers
 from tests.connectors.generation import generated
+from tests.connectors.inputs import Partitions
+from tests.connectors.test_model_of_sources import Job, shrink_limits
 from tests.support.cluster import Cluster, wait_until
 from tests.support.etcd import free_ports
+from tests.support.examples_from_seeds import random_examples
 from tests.support.letters import Letters
 
 
@@ -430,6 +435,30 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
     written = [(dict(record.headers())["palm-id"], json.loads(record.value())) for record in broker.records(topic)]
     assert {row["key"]: row for _, row in written} == {row["key"]: row for row in rows}
     assert sorted(row["n"] for row in dict(written).values()) == list(range(len(rows)))
+
+
+@pytest.mark.reaches("a source goes back", "a partition is added", "retention deletes an unread record")
+def test_source_keeps_the_contract_of_all_sources(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    @random_examples(3)
+    def check(seed: int) -> None:
+        rng = shrink_limits(Random(seed), monkeypatch)
+        job = Job(topic := Partitions(rng, broker, next(variants)), None)
+        if topic.starts_at_end:
+            job.counts.update(item.lane for item in topic.items)
+        job.read()  # a job commits its starting offsets first
+        job.commit()
+        job.grow()
+        for _ in range(3):
+            while job.read() and job.position == job.committed[0]:
+                pass
+            job.lose_uncommitted_reads()
+            job.read()
+            job.read()
+            job.disturb()
+        job.take_steps(rng, 4)
+
+    variants = cycle([0b0101, 0b0010, 0b1001, *range(16)])
+    check()
 
 
 def test_the_simulator_says_what_to_use_instead() -> None:
