@@ -26,8 +26,8 @@ _INDEX_TAG = _INDEX.rstrip(b"\0")
 def encode_table(table: Table) -> bytes:
     failed = Table()
     if any(table.failed):
-        failed = table.select([index for index, has_failed in enumerate(table.failed) if has_failed])
-        table = table.select([index for index, has_failed in enumerate(table.failed) if not has_failed])
+        failed = table.compress(table.failed)
+        table = table.compress([not has_failed for has_failed in table.failed])
     return Fold(
         key=table.keys,
         value=table.values,

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from itertools import compress, count, islice
-from operator import ne
+from operator import eq, not_
 from typing import Any, Callable, NamedTuple, Sequence
 
 from palm.core.delivery.dedup import DedupTable
@@ -218,13 +218,13 @@ class Folding:
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
     """Merge several partial results into one table, as described for `merge_entries`."""
-    return tables.select(merge_entries(tables, function, failed, bytes))
+    return tables.compress(merge_entries(tables, function, failed, bytes))
 
 
 def merge_entries(
     tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes], convert: Callable[[Any], Any]
-) -> list[int]:
-    """Merge each key's entries into the first of them, and return the indices of those. `tables` holds the entries of
+) -> list[bool]:
+    """Merge each key's entries into the first of them, and return which entries those are. `tables` has the entries of
     several partial results, concatenated in order. A result whose type differs from the arguments' goes to `convert`.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
@@ -233,11 +233,12 @@ def merge_entries(
     keys, values, firsts, has_failed = tables.keys, tables.values, tables.firsts, tables.failed
     earliest: dict[bytes | str, int] = {}
     targets = list(map(earliest.setdefault, tables.groups(), count()))
+    is_earliest = list(map(eq, targets, count()))
     # Failures come first, because the values on both sides of a failed entry are not adjacent.
     for index in compress(count(), has_failed):
         if not has_failed[target := targets[index]]:
             values[target], has_failed[target] = values[index], True
-    for target, value, first in compress(zip(targets, values, firsts, strict=True), map(ne, targets, count())):
+    for target, value, first in compress(zip(targets, values, firsts, strict=True), map(not_, is_earliest)):
         if first < firsts[target]:
             firsts[target] = first
         if has_failed[target]:
@@ -252,7 +253,7 @@ def merge_entries(
         except BaseException as error:  # as in `Folding.add`
             is_interruptible = False  # noqa: F841  # read from the stack
             values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
-    return list(earliest.values())
+    return is_earliest
 
 
 class PartsJoin(Zip):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, repeat
+from itertools import compress, groupby, repeat
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -85,14 +85,14 @@ class Table:
             return self.keys
         return [identity or key for identity, key in zip(self.identities, self.keys, strict=True)]
 
-    def select(self, indices: Sequence[int]) -> Table:
-        keys, values, firsts, failed, identities = self.keys, self.values, self.firsts, self.failed, self.identities
+    def compress(self, selectors: list[bool]) -> Table:
+        """Return the entries whose selector is true."""
         return Table(
-            [keys[index] for index in indices],
-            [values[index] for index in indices],
-            [firsts[index] for index in indices],
-            [failed[index] for index in indices],
-            None if identities is None else [identities[index] for index in indices],
+            list(compress(self.keys, selectors)),
+            list(compress(self.values, selectors)),
+            list(compress(self.firsts, selectors)),
+            list(compress(self.failed, selectors)),
+            None if self.identities is None else list(compress(self.identities, selectors)),
         )
 
     def partition_numbers(self) -> list[int]:
@@ -105,7 +105,7 @@ class Table:
     def partition(self, numbers: list[int]) -> list[Table]:
         """Split the table into `PARTITIONS` tables, given the result of `partition_numbers`."""
         if self.identities is None or any(self.identities) or any(self.failed):
-            return list(map(self.select, scatter(range(len(numbers)), numbers)))
+            return list(map(Table.of, scatter(self, numbers)))
         columns = [scatter(column, numbers) for column in (self.keys, self.values, self.firsts)]
         return [
             Table(keys, values, firsts, [False] * len(keys), [""] * len(keys))

@@ -8,7 +8,7 @@ codec when `map` produces it. From then on only the fold refers to it, and the f
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice, repeat
+from itertools import compress, islice, repeat
 from sys import getrefcount
 from typing import Any
 
@@ -153,8 +153,8 @@ class MapFolding:
         def on_error(user_error: UserCodeError, key: bytes) -> bytes:
             return failed(UserCodeError(key, _refusal_for(user_error.error)), key)
 
-        indices = merge_entries(tables, self._function, on_error, self._codec.value.copy)
-        return self._with_encoded_pairs(tables.select(indices), [keys[index] for index in indices], failed)
+        is_merged = merge_entries(tables, self._function, on_error, self._codec.value.copy)
+        return self._with_encoded_pairs(tables.compress(is_merged), list(compress(keys, is_merged)), failed)
 
     def _with_encoded_pairs(self, table: Table, keys: list[Any], failed: KeyFailed) -> Table:
         """Replace each value in the table with its encoded pair, or with an error if it is refused."""
