@@ -5,7 +5,7 @@ A payload is encoded according to its own type. A result is decoded as the type 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -60,13 +60,15 @@ class ResultDecoder:
         """Learn from the registry how the route encodes its results."""
         self.source_form, self.has_marks = form_of_results(directory, route), results_have_marks(directory, route)
 
-    def column_decoder(self) -> Callable[[bytes], Any]:
-        """Return a function that does the work of `decode` with the least overhead, but raises any exception."""
+    def column_decoder(self, results: Sequence[bytes]) -> Callable[[bytes], Any]:
+        """Return a function that decodes each of `results` with the least overhead, but raises any exception."""
         if self._codec is None:
             return tidy if self.has_marks else bytes
-        if StringForm.OTHER in (self.source_form, self._form):
-            return self._codec.decode
-        return lambda result: self.decode(0, result, "")
+        if StringForm.OTHER not in (self.source_form, self._form):
+            return lambda result: self.decode(0, result, "")
+        if self._codec.decoder_for is not None:
+            return self._codec.decoder_for(results)
+        return self._codec.decode
 
     def decode(self, sequence: int, result: bytes, stage: object) -> Any:
         """Decode a result. `stage` identifies the stage of the route that produced the result. Raises MessageFailed if

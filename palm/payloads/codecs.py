@@ -357,7 +357,7 @@ def _checked_afterwards(codec: ValueCodec, hint: Any) -> ValueCodec:
     """
     decode = _validating(codec.decode, pydantic_check(hint, strict=False))
     if has_validators(hint):  # they must run only once, so they are left to the receiver
-        return replace(codec, decode=decode)
+        return ValueCodec(codec.kind, decode, codec.encode)
 
     def encode(value: Any) -> bytes:
         decode(payload := codec.encode(value))

@@ -12,7 +12,7 @@ import math
 import os
 import re
 from base64 import b64encode
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from typing import Any, Callable, get_origin, get_type_hints
@@ -102,8 +102,14 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
             raise TypeError(_describe_error(error)) from None
         return raw
 
+    def decoder_for(payloads: Sequence[bytes]) -> Callable[[bytes], Any]:
+        has_text_as_bytes = has_bytes and marks.UTF8 in b"".join(payloads)  # much faster than a search in each
+        return decode if has_times or with_defaults or has_text_as_bytes else read
+
     needs_fixes = has_times or has_bytes or with_defaults
-    return ValueCodec(name, decode if needs_fixes else decode_plainly, _flat_encoder(hint, encode) or encode)
+    return ValueCodec(
+        name, decode if needs_fixes else decode_plainly, _flat_encoder(hint, encode) or encode, decoder_for
+    )
 
 
 _FLAT_ENCODER = """

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, is_dataclass
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -37,6 +37,8 @@ class ValueCodec:
     kind: str
     decode: Callable[[bytes], Any]
     encode: Callable[[Any], bytes]
+    decoder_for: Callable[[Sequence[bytes]], Callable[[bytes], Any]] | None = None
+    """Returns a faster equivalent of `decode` for these payloads. That function may raise any exception."""
 
 
 def nested_hints(hint: Any, *, into_classes: bool = True, into_records: bool = False) -> Iterator[Any]:

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import product
+
+import pytest
+
 from palm.core.message import Failure, Status
 from palm.errors import HandlerFailed
-from palm.messaging.jobs.result_buffer import ResultBuffer
+from palm.messaging.jobs.result_buffer import ReducedIndexes, ResultBuffer
+from palm.messaging.payloads import ResultDecoder
+from palm.payloads.marks import BASE64, UTF8
 from tests.core.nodes import FIRST
 
 
@@ -52,3 +60,51 @@ def test_results_that_are_popped_together_count_once() -> None:
     assert buffer.pop_results(1, 9) == (range(4, 5), [b"12"], 2)
     assert buffer.pop() == (5, b"12") and buffer.count() == (6, 6, 12)
     assert buffer.pop() == (6, b"12") and buffer.count() == (1, 1, 2)
+
+
+@dataclass
+class Row:
+    name: str
+    count: int = 1
+
+
+@pytest.mark.parametrize(
+    ("returns", "samples"),
+    [
+        (tuple[bytes, int], [b'["abcd"%b,1]' % BASE64, b'["abcd"%b,2]' % UTF8, b'["abcd",3]', b'["abcd",4] [5]']),
+        (list[int], [b"[1]", b"[]", b"", b'["one"]']),
+        (Row, [b'{"name":"a"}', b'{"name":"a","count":2}', b"{}"]),
+        (datetime, [b'"2020-01-01T00:00:00Z"', b'"2020-01-01T00:00:00.9999999Z"', b"0"]),
+    ],
+)
+def test_prefetched_results_equal_those_that_are_decoded_alone(returns, samples) -> None:
+    """Prefetching stops before the first invalid result, whatever its neighbours are."""
+    decoder = ResultDecoder(returns)
+    for results in product(samples, repeat=3):
+        expected = []
+        for value, is_valid in (decoder.try_decode(0, result, "") for result in results):
+            if not is_valid:
+                break
+            expected.append(value)
+        buffer = ResultBuffer(FIRST, ordered=False, report_interval=4)
+        buffer.put((range(4), [b"", *results], None))
+        buffer.pop()
+        buffer.prefetch(decoder)
+        assert list(buffer.ready) == expected
+        if returns is Row:
+            assert list(map(vars, buffer.ready)) == list(map(vars, expected))
+
+
+def test_many_results_of_a_reduction_are_read_in_few_steps() -> None:
+    """The last steps are as small as for any job, so that the window reopens as early."""
+    results = [b"%d" % one for one in range(100_000)]
+    buffer = ResultBuffer(FIRST, ordered=True, report_interval=256)
+    buffer.put((ReducedIndexes(range(len(results))), results, None))
+    read, steps = [], []
+    while first := buffer.pop():
+        buffer.prefetch()
+        read += [first[1], *buffer.ready]
+        buffer.ready.clear()
+        steps.append(buffer.count()[0])
+    assert read == results and sum(steps) == len(results)
+    assert len(steps) < 50 and max(steps[-8:]) == 256

@@ -25,6 +25,9 @@ Outcome = tuple[int, "bytes | PalmError"]
 Ending = bytes | tuple[bytes, ...] | PalmError
 """The outcome of a message: one result, a tuple of any number of results, or an error."""
 
+MAX_REDUCED_STEP = 4_096
+"""The most results of a reduction that are decoded ahead of the caller. Each step wakes the I/O thread."""
+
 
 class ReducedIndexes(list[int]):
     """A list of sequence numbers. If a batch's sequence numbers have this type, the batch holds the results of a
@@ -163,7 +166,7 @@ class ResultBuffer:
         if self._has_only_results or self._multi_results is not None:
             results: Any = self._values[self._index : self._stop]
             if decoder is not None:
-                decode = decoder.column_decoder()
+                decode = decoder.column_decoder(results)
                 decoded, results = map(decode, results), []
                 try:
                     results.extend(decoded)
@@ -216,7 +219,11 @@ class ResultBuffer:
             if (chunk := self.pop_chunk()) is None:
                 return False
             self._start_reading(chunk)
-        self._stop = min(len(self._values), self._index + self.report_interval)
+        step = self.report_interval
+        if type(self._sequences) is ReducedIndexes:
+            # A reduction can emit many windows of results at once. Frequent reports could not reopen the window.
+            step = max(step, min(MAX_REDUCED_STEP, (len(self._values) - self._index) // 8))
+        self._stop = min(len(self._values), self._index + step)
         return True
 
     def _start_reading(self, chunk: Chunk) -> None:
