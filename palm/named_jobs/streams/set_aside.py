@@ -24,6 +24,9 @@ from palm.ports.journal import Transaction
 IS_POSTPONED = 2
 """The value of the column `is_queued` for a postponed event. It is 1 for a late event that is to be replayed."""
 
+_COUNTED_WINDOWS = "_counted_windows"
+"""The attribute of a failed replay's error that holds `Events.counted`. It is stored with the error."""
+
 
 class SetAside(NamedTuple):
     """An event that has failed or was postponed at the stage with the index `stage`."""
@@ -55,6 +58,10 @@ class _StoredEvent(NamedTuple):
 def set_aside_in(events: Events, stage: int) -> list[SetAside]:
     if events.errors.count(None) == len(events):
         return []
+    for error, counted in zip(events.errors, events.counted, strict=True):
+        # If a replay fails, its retry must not add the event again to the windows that have it.
+        if counted and error is not None and error not in (POSTPONED, POSTPONED_COUNTED):
+            vars(error)[_COUNTED_WINDOWS] = counted
     return [
         SetAside(stage, events.sequences[n], events.id_at(n), events.payloads[n], error, events.ranks[n])
         for n, error in enumerate(events.errors)
@@ -110,7 +117,7 @@ def resume(
             errors.setdefault(sequence, error)
             continue
         numbers.append((number,))
-        counted = _windows_counted_in(error) if isinstance(error, LateEvent) else None
+        counted = _windows_counted_in(error)
         if stage:
             rank = ranks.get((sequence, id), [])[:1] if stage >= ranked_from else []
             record = batch.records[index_of[sequence]]
@@ -133,7 +140,9 @@ def _load_rows(job: int, sequences: Sequence[int], tx: Transaction) -> list[_Sto
     return list(map(_StoredEvent._make, rows))
 
 
-def _windows_counted_in(error: LateEvent) -> int:
-    """Return the number of windows in which a late event has been counted, which the journal has only in this text."""
+def _windows_counted_in(error: PalmError) -> int | None:
+    """Return the value of `Events.counted` with which an event resumes. The journal has it only in the error."""
+    if not isinstance(error, LateEvent):
+        return vars(error).get(_COUNTED_WINDOWS)
     match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
     return int(match[1]) if match else 0
