@@ -39,7 +39,8 @@ from tests.named_jobs.pipelines import (
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
-EXAMPLES = 1000 if ALL else 24
+SEEDS_IN_CI = [0, 1, 2, 3, 6, 7, 10, 11, 12, 13, 18, 19, 20, 23]
+"""Cheap examples that have every route, source, sink and rare state between them. A long one takes seconds."""
 COMMIT_WITHIN_S = 10
 """How long a job that holds unfinished messages may go without finishing one."""
 FAULT_S = {"kill client": 5, "kill server": 15, "second client": 5, "journal down": 4, "lock": 12}
@@ -265,7 +266,7 @@ def check_example(seed: int) -> None:
 @pytest.mark.timeout(0 if ALL else 900)  # all the examples are one test, so that their rare states add up
 def test_sinks_hold_what_a_plain_loop_writes(pytestconfig: pytest.Config) -> None:
     first = int(pytestconfig.getoption("hypothesis_seed") or 0)  # the nightly run passes a new one
-    for seed in range(first, first + EXAMPLES):
+    for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else SEEDS_IN_CI:
         try:
             check_example(seed)
         except Exception as error:

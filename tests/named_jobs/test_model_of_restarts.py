@@ -1,165 +1,388 @@
-"""A named job keeps its guarantees to its source, sinks and operator, at whichever step its client is killed.
+"""A named job keeps its guarantees to its source, functions, sinks and operator, at whichever step a fault comes.
 
-`test_model.py` compares the final contents of the sinks, after faults at random times. Here the jobs are small, the
-kills come at the job's own steps, and every call of the source and the sinks is checked.
+`test_model.py` compares the final contents of real sinks, after faults at random times. Here the jobs are small, the
+faults come at the job's own steps, and every call and outcome is checked. Each message meets a fate in each round, and
+the operator retries the failures between rounds, while the job runs or after it has finished.
 """
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from random import Random
+from typing import Any
 
 import pytest
 
 import palm
-from palm.errors import ResultRejected
-from palm.sim.user_code.effects import Effect, LoseReply, effect
+from palm import Record, Unreadable
+from palm.errors import DeadlineExpired, HandlerFailed, JobChanged, ResultRejected, UnreadableRecord
+from palm.named_jobs import commit
+from palm.payloads.declared import StringForm
 from palm.testing import Simulation
+from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
-DEADLINE_S = 3
-LEDGER_COLUMNS = {
-    "quick": "delivered",
-    "slow": "delivered",
-    "raises": "failed",
-    "rejected": "failed",
-    "late": "expired",
-}
-"""How each kind of record is counted until the operator repairs it."""
+DEADLINE_S, SLOW_S, SHORT_KEEP_S = 0.8, 0.3, 0.1
+SINKS = ["journal", "quick", "lingering"]
+FATES = ["one", "one", "slow", "dependent", "none", "several", "raises", "late", "rejected", "rejected", "rejected"]
+ERRORS = {"raises": HandlerFailed, "late": DeadlineExpired}
 
-RUNNING: list[Example] = []
+RUNNING: list[Job] = []
+
+
+@dataclass
+class Message:
+    """What the source offers, and what has become of it so far."""
+
+    sequence: int
+    payload: Any
+    record: Record
+    lacking: set[str]
+    """The sinks that do not have its results yet."""
+    fate: str = ""
+    rejected_by: set[str] = field(default_factory=set)
+    results: list[str] = field(default_factory=list)
+    error: type | None = None
 
 
 class Work(palm.RegisteredServer):
-    @palm.function(concurrency=32)
-    def run(self, index: int) -> int:
-        example = RUNNING[0]
-        example.message_ids.setdefault(index, set()).add(self.message.id)
-        time.sleep({"slow": 1, "late": 2 * DEADLINE_S}.get(example.kind_of(index), 0))
-        if example.kind_of(index) == "raises":
-            raise ValueError(index)
-        return index
+    """The payload's hint makes the job convert strings to JSON, and leave other payloads as they are."""
+
+    @palm.function(concurrency=64)
+    def as_text(self, payload: int | str) -> Iterator[str]:
+        yield from RUNNING[0].on_call(payload, self.message)
+
+    @palm.function(concurrency=64)
+    def as_json(self, payload: int | str) -> Iterator[list[str]]:
+        yield from ([result] for result in RUNNING[0].on_call(payload, self.message))
 
 
-class Source:
-    """Its position is the number of records read."""
+class Source(palm.Connector):
+    """Its position is the number of deliveries. With ids of its own, it may deliver a message again."""
 
-    def __init__(self, example: Example, batch: int) -> None:
-        self._example, self._batch = example, batch
+    def __init__(self, job: Job) -> None:
+        self._job = job
 
-    def read(self, position: int | None) -> palm.Batch | None:
-        time.sleep(0.1 * self._batch)
-        indexes = range(len(self._example.kinds))[position or 0 :][: self._batch]
-        return palm.Batch(indexes, indexes.stop) if indexes else None
+    def read(self, position: int | None) -> palm.Batch | list | None:
+        job, start = self._job, position or 0
+        messages = job.deliveries[start : start + job.batch_size]
+        if not messages and job.is_complete:
+            return None
+        time.sleep(job.read_s if messages else HEARTBEAT_S)
+        if not messages:
+            return []
+        payloads, stop = [message.payload for message in messages], start + len(messages)
+        if job.style == "pairs":
+            return list(enumerate(payloads, start + 1))
+        records, following = {}, Record()
+        for index, record in enumerate(message.record for message in messages):
+            records |= {index: record} if record != following else {}
+            following = Record(file=record.file, line=record.line and record.line + 1)
+        ids = [job.id_of(message) for message in messages] if job.style == "ids" else None
+        with job.supervisor.step("read"):
+            return palm.RecordBatch(payloads, stop, ids, records)
 
     def ack(self, position: int) -> None:
-        with effect("http", "ack"):
-            self._example.on_ack(position)
+        self._job.on_ack(position)
+
+
+class Generator:
+    def __init__(self, job: Job) -> None:
+        self._job = job
+
+    def __iter__(self) -> Iterator[Any]:
+        job, index = self._job, 0
+        while index < len(job.deliveries) or not job.is_complete:
+            if index < len(job.deliveries):
+                yield job.deliveries[index].payload
+                index += 1
+            else:
+                time.sleep(HEARTBEAT_S / 2)
 
 
 class Sink(palm.Connector):
-    """Stores each output under its id, as a folder of files does."""
+    """Stores each output under its id, as a folder of files does, or in the journal's transaction."""
 
-    def __init__(self, example: Example, is_picky: bool) -> None:
-        self._example, self._is_picky = example, is_picky
-        self.linger_s = 0.0 if is_picky else 0.3  # so that a restart can have more results for its first output
-        self.outputs: dict[str, list[tuple[str, bytes]]] = {}
+    def __init__(self, job: Job, name: str) -> None:
+        self._job, self.name = job, name
+        self.linger_s = 3 * HEARTBEAT_S if name == "lingering" else 0
+        self.needs_earlier = (lambda result: b"dependent" in result) if name == "quick" else None
+        self.outputs: dict[str, list[tuple[str, str]]] = {}
+        self.expected: list[tuple[str, str]] = []
+        self.is_finished = False
+
+    def describe(self) -> str:
+        return self.name
+
+    def is_in(self, journal: Any) -> bool:
+        return self.name == "journal"
+
+    def write_in(self, tx: Any, output: palm.Output) -> None:
+        tx.executemany(f"INSERT INTO {self._job.name} VALUES (?, ?)", self._decoded(output))
+        self._reject(output)
+        self.is_finished = False
 
     def write(self, output: palm.Output) -> None:
-        if self._is_picky and any(self._example.kind_of(int(payload)) == "rejected" for payload in output.payloads):
-            raise ResultRejected("no")
-        with effect("http", "write"):
+        self._reject(output)
+        with self._job.supervisor.step("write"):
             if output.id in self.outputs:
-                is_midway = self.linger_s and self._example.acked < len(self._example.kinds) // 2
-                reach("an output is written again while more results arrive" if is_midway else "an output is repeated")
-            assert self.outputs.setdefault(output.id, list(output)) == list(output), "an id stands for two outputs"
+                reach("an output is repeated")
+            else:
+                assert output.id > max(self.outputs, default=""), "later outputs must sort later"
+                self.is_finished = False
+            results = self._decoded(output)
+            assert self.outputs.setdefault(output.id, results) == results, "an id stands for two outputs"
 
-    def indexes(self) -> list[int]:
-        return sorted(int(payload) for output in self.outputs.values() for _, payload in output)
+    def finish(self) -> None:
+        self.is_finished = True
+
+    def _decoded(self, output: palm.Output) -> list[tuple[str, str]]:
+        assert (output.form is StringForm.TEXT) == (self._job.route == "work.as_text")
+        results = [(id, self._job.decode(payload)) for id, payload in output]
+        assert list(output.sequences) == [int(result.split()[0]) for _, result in results]
+        return results
+
+    def _reject(self, output: palm.Output) -> None:
+        for message in map(self._job.messages.__getitem__, output.sequences):
+            if message.fate == "dependent" and "quick" in self._job.sinks:
+                assert not any(sequence < message.sequence for sequence in self._job.unfinished_new), "it must wait"
+            if self.name in message.rejected_by:
+                raise ResultRejected("no")
+
+    def written(self) -> list[tuple[str, str]]:
+        if self.name == "journal":
+            return self._job.supervisor.query(f"SELECT * FROM {self._job.name}")
+        return [result for output in self.outputs.values() for result in output]
 
 
-class Example:
-    def __init__(self, sim: Simulation, kinds: list[str], batch: int, faults: list[tuple]) -> None:
-        self.sim, self.kinds, self.faults = sim, kinds, faults
-        self.source, self.picky, self.other = Source(self, batch), Sink(self, True), Sink(self, False)
-        self.is_repaired = False
-        self.message_ids: dict[int, set[str]] = {}
-        self.acked = self.steps = 0
+class Job:
+    def __init__(self, sim: Simulation, rng: Random, name: str) -> None:
+        self.sim, self.rng, self.name = sim, rng, name
+        self.style = rng.choice(["numbered", "numbered", "ids", "ids", "pairs", "generator"])
+        self.batch_size, self.read_s = rng.randint(1, 5), rng.choice([0, 0, 0.03])
+        self.route = rng.choice(["work.as_text", "work.as_json"])
+        self.sinks = {name: Sink(self, name) for name in rng.sample(SINKS, rng.choice([1, 2, 3, 3]))}
+        self.options = {
+            "keep": rng.choice([None, 1000, SHORT_KEEP_S]),
+            "window": rng.choice([None, None, 2]),
+            "session": rng.choice(["", "mine"]),
+            "headers": rng.choice([{}, {"tenant": name}]),
+        }
+        self.fates = rng.sample(FATES, 7)
+        self.messages: list[Message] = []
+        self.deliveries: list[Message] = []
+        self.unfinished_new: set[int] = set()
+        """The slow messages whose first attempt has not returned."""
+        self.is_complete = False
+        self.round = self.acked = self.running = self.most_running = 0
+        self.info: palm.JobInfo | None = None
+        self.calls: list[tuple] = []
+        with sim.journal.transaction() as tx:
+            tx.execute(f"CREATE TABLE {name} (id TEXT, result TEXT)")
+        self.supervisor = Supervisor(sim, name, self.run)
         RUNNING[:] = [self]
-        sim.serve(Work, name="work")
-        self.client = sim.client()
-        sim.cluster.world.observers.append(self.on_effect)
 
-    def kind_of(self, index: int) -> str:
-        return "quick" if self.is_repaired else self.kinds[index]
+    def run(self, client: Any, **changes: Any) -> Any:
+        source = Generator(self) if self.style == "generator" else Source(self)
+        arguments = {"source": source, "route": self.route, "into": list(self.sinks.values())} | changes
+        return client.run(self.name, deadline=DEADLINE_S, **arguments, **self.options)
 
-    def on_effect(self, one: Effect, phase: str) -> LoseReply | None:
-        """Inject the next fault once its step has come."""
-        if not self.faults or self.faults[0][:2] != (one.description.split()[0], phase):
-            return None
-        self.steps += 1
-        if self.steps < self.faults[0][2]:
-            return None
-        (_, _, _, fault), *self.faults = self.faults
-        self.steps = 0
-        if fault == "lose reply":
-            return LoseReply()
-        self.sim.crash(self.client)
-        return None
+    def id_of(self, message: Message) -> str:
+        if self.style in ("ids", "pairs"):
+            return f"id {message.sequence}" if self.style == "ids" else str(message.sequence + 1)
+        return f"{self.info.prefix}{message.sequence}"
+
+    def decode(self, result: bytes) -> str:
+        return result.decode() if self.route == "work.as_text" else json.loads(result)[0]
+
+    # -- calls from the job -------------------------------------------------------------------------------------------
+
+    def on_call(self, payload: int | str, envelope: Any) -> list[str]:
+        message = self.messages[int(payload)]
+        self.calls.append((message, payload, envelope.id, envelope.record, envelope.headers, envelope.session))
+        if message.fate == "slow":
+            self.running += 1
+            self.most_running = max(self.most_running, self.running)
+            time.sleep(SLOW_S)
+            self.running -= 1
+            self.unfinished_new.discard(message.sequence)
+        if message.fate == "late":
+            time.sleep(DEADLINE_S + 0.1)
+        if message.fate == "raises":
+            raise ValueError(payload)
+        return self._results_of(message)
 
     def on_ack(self, position: int) -> None:
-        jobs = palm.NamedJobs(self.sim.journal)
-        ended = {outcome.sequence for outcome in jobs.outcomes("job")}
-        assert self.is_repaired or ended >= set(range(position)), "acknowledged before its outcome was committed"
+        unfinished = self.unfinished_new & {message.sequence for message in self.deliveries[:position]}
+        [(ended,)] = self.supervisor.query(
+            "SELECT delivered + failed + expired + (SELECT count(*) FROM palm_failures WHERE job = id "
+            "AND state = 'queued') FROM palm_jobs WHERE name = ?",
+            self.name,
+        )
+        assert not unfinished and ended > max(message.sequence for message in self.deliveries[:position])
         self.acked = position
 
-    def run(self) -> None:
-        self.client.run("job", self.source, "work.run", into=[self.picky, self.other], deadline=DEADLINE_S)
-        kinds = list(map(self.kind_of, range(len(self.kinds))))
-        self.check_ledger(Counter(map(LEDGER_COLUMNS.get, kinds)))
-        assert self.acked == len(kinds)
-        for sink, written in (self.picky, ("quick", "slow")), (self.other, ("quick", "slow", "rejected")):
-            assert sink.indexes() == [index for index, kind in enumerate(kinds) if kind in written]
-        assert all(len(ids) == 1 for ids in self.message_ids.values()), "a message has changed its id"
+    def _results_of(self, message: Message) -> list[str]:
+        count = {"none": 0, "several": 2}.get(message.fate, 1 + message.sequence % 2 * (message.fate == "rejected"))
+        return [f"{message.sequence} {message.fate} in round {self.round}, part {part}" for part in range(count)]
 
-    def repair(self) -> None:
-        counts = Counter(map(LEDGER_COLUMNS.get, self.kinds))
-        if counts["expired"] and counts["failed"]:
-            reach("errors of two kinds are retried")
-        self.is_repaired = True
-        assert self.client.named_jobs.retry("job") == counts.total() - counts["delivered"]
-        self.check_ledger(Counter(delivered=counts["delivered"], in_flight=counts.total() - counts["delivered"]))
+    # -- predictions --------------------------------------------------------------------------------------------------
 
-    def check_ledger(self, counts: Counter[str]) -> None:
-        ledger = self.client.named_jobs.info("job").ledger
-        assert Counter(ledger._asdict()) == counts + Counter(sent=len(self.kinds))
+    def feed(self) -> list[Message]:
+        rng, first = self.rng, len(self.messages)
+        for sequence in range(first, first + rng.randint(3, 9)):
+            payload = rng.choice([sequence, str(sequence), b"%d" % sequence] * 3 + [Unreadable("no", b"raw")])
+            record = rng.choice([Record(), *[Record(file="a", line=sequence + 1)] * 3, Record(file="b", line=1)])
+            record = record if self.style in ("numbered", "ids") else Record()
+            self.messages.append(Message(sequence, payload, record, set(self.sinks)))
+            self.choose_fate(self.messages[-1])
+            self.deliveries.append(self.messages[-1])
+            if self.style == "ids" and self.options["keep"] != SHORT_KEEP_S and rng.random() < 0.3:
+                reach("a message is delivered again")
+                self.deliveries.append(rng.choice(self.messages))
+        return self.messages[first:]
 
+    def retry(self) -> list[Message]:
+        failed = [message for message in self.messages if message.error not in (None, UnreadableRecord)]
+        for message in failed:
+            self.choose_fate(message)
+        assert self.supervisor.jobs.retry(self.name) == len(failed)
+        if not self.supervisor.is_running:
+            self.check_outcomes([message for message in self.messages if message not in failed])
+            assert self.supervisor.jobs.retry(self.name) == 0
+            assert self.supervisor.jobs.info(self.name).state == ("stopped" if failed else "finished")
+        return failed
 
-def generate_fault(rng: Random) -> tuple[str, str, int, str]:
-    """Return a kind of step, whether the fault comes before or after it, at which such step it comes, and the fault."""
-    phase = rng.choice(["before", "after"])
-    return rng.choice(
-        [
-            ("COMMIT", phase, rng.randint(1, 8), "kill"),
-            ("COMMIT", "before", rng.randint(1, 8), "lose reply"),
-            ("write", phase, rng.randint(1, 3), "kill"),
-            ("write", "after", rng.randint(1, 3), "kill"),
+    def choose_fate(self, message: Message) -> None:
+        is_new, rng = not message.fate, self.rng
+        message.fate = "unreadable" if isinstance(message.payload, Unreadable) else rng.choice(self.fates)
+        message.rejected_by = set(rng.sample(SINKS, rng.randint(1, 2)) if message.fate == "rejected" else ())
+        if is_new and message.fate == "slow":
+            self.unfinished_new.add(message.sequence)
+
+    def predict(self, message: Message) -> None:
+        message.error = {**ERRORS, "unreadable": UnreadableRecord}.get(message.fate)
+        message.results = [] if message.error else self._results_of(message)
+        if not message.results:
+            return
+        if 0 < len(message.lacking) < len(self.sinks):
+            reach("a retry is written only to some sinks")
+        # A result that the journal's database rejects reaches no sink.
+        takers = set() if "journal" in message.lacking & message.rejected_by else message.lacking - message.rejected_by
+        for name in takers:
+            suffixes = [""] if len(message.results) == 1 else ["/0", "/1"]
+            ids = [self.id_of(message) + suffix for suffix in suffixes]
+            self.sinks[name].expected += zip(ids, message.results, strict=True)
+        message.lacking -= takers
+        if message.lacking:
+            message.results, message.error = [], ResultRejected
+
+    # -- rounds -------------------------------------------------------------------------------------------------------
+
+    def play_round(self, *, feeds: bool, retries: bool, finishes: bool) -> None:
+        supervisor, jobs = self.supervisor, self.supervisor.jobs
+        self.round, self.most_running = self.round + 1, 0
+        messages = (self.retry() if retries else []) + (self.feed() if feeds else [])
+        self.is_complete |= finishes
+        supervisor.faults = [generate_fault(self.rng) for _ in range(self.rng.choice([0, 1, 1, 2]))]
+        if not supervisor.is_running:
+            supervisor.start()
+        supervisor.wait_until(
+            lambda: (
+                supervisor.is_at_rest(len(self.messages))
+                and (self.style == "generator" or self.acked == len(self.deliveries))
+                and not (self.is_complete and supervisor.is_running)
+            )
+        )
+        supervisor.faults = []
+        info, self.info = self.info, jobs.info(self.name)
+        for message in messages:
+            self.predict(message)
+        assert not info or (info.created_at, info.token) == (self.info.created_at, self.info.token)
+        assert (self.info.state, self.info.error) == ("finished" if self.is_complete else "running", "")
+        assert self.style == "generator" or self.acked == len(self.deliveries)
+        self.check_outcomes(self.messages)
+        self.check_calls(messages)
+        for sink in self.sinks.values():
+            assert sorted(sink.written()) == sorted(sink.expected), sink.name
+            assert sink.is_finished or not self.is_complete
+
+    def check_outcomes(self, ended: list[Message]) -> None:
+        jobs, errors = self.supervisor.jobs, Counter(message.error for message in ended)
+        counts = {"sent": len(self.messages), "delivered": errors[None], "expired": errors[DeadlineExpired]}
+        counts |= {"failed": len(ended) - errors[None] - errors[DeadlineExpired], "dead_lettered": 0}
+        assert jobs.info(self.name).ledger._asdict() == counts | {"in_flight": len(self.messages) - len(ended)}
+        expected = [
+            (one.sequence, self.id_of(one), getattr(one.payload, "raw", one.payload), one.results, one.error)
+            for one in ended
         ]
-    )
+        outcomes = list(map(self._fields_of, jobs.outcomes(self.name)))
+        assert list(map(self._fields_of, jobs.failures(self.name))) == [one for one in expected if one[-1]]
+        if self.options["keep"] == SHORT_KEEP_S:
+            expected = [one for one in expected if one[-1] or one in outcomes]
+        assert outcomes == expected
+
+    def _fields_of(self, outcome: palm.Outcome) -> tuple:
+        assert getattr(outcome.error, "sequence", outcome.sequence) == outcome.sequence
+        error = type(outcome.error) if outcome.error else None
+        return outcome.sequence, outcome.id, outcome.payload, list(map(self.decode, outcome.results)), error
+
+    def check_calls(self, messages: list[Message]) -> None:
+        calls, self.calls = self.calls, []
+        for message, payload, *envelope in calls:
+            assert payload == (message.payload if isinstance(message.payload, str) else message.sequence)
+            assert envelope == [self.id_of(message), message.record, self.options["headers"], self.options["session"]]
+        if not self.supervisor.has_had_fault:
+            sent = [message.sequence for message in messages if message.fate != "unreadable"]
+            assert sorted(message.sequence for message, *_ in calls) == sorted(sent), "each function runs once"
+            assert self.most_running <= (self.options["window"] or 64)
+
+    def check_pruning(self) -> None:
+        """Only the chunks that have a failure are left."""
+        reach("outcomes are pruned")
+        self.sim.run(4 * HEARTBEAT_S)
+        failed = [message.sequence for message in self.messages if message.error]
+        for outcome in self.supervisor.jobs.outcomes(self.name):
+            assert any(abs(outcome.sequence - sequence) < commit.CHUNK_MESSAGES for sequence in failed)
+
+    def check_changed_arguments(self) -> None:
+        sinks = list(self.sinks.values())
+        changes = [{"source": [0]}, {"route": "work.other"}, {"into": sinks[1:]}, {"into": [*sinks[1:], *sinks]}]
+        for change in changes[: 4 if sinks[1:] else 3]:
+            with pytest.raises(JobChanged):
+                self.sim.complete(self.run(self.supervisor.client, **change))
+        assert self.supervisor.jobs.info(self.name) == self.info
+
+    def play(self, *, deletes_job: bool) -> None:
+        rng = self.rng
+        self.play_round(feeds=True, retries=False, finishes=rng.random() < 0.2)
+        if not self.is_complete:
+            if self.options["keep"] == SHORT_KEEP_S:
+                self.check_pruning()
+            self.play_round(feeds=True, retries=rng.random() < 0.8, finishes=rng.random() < 0.5)
+        for is_last in False, True:
+            self.play_round(feeds=False, retries=True, finishes=is_last)
+        self.check_changed_arguments()
+        self.supervisor.end(deletes_job=deletes_job)
 
 
 @pytest.mark.reaches(
-    "an output is repeated", "an output is written again while more results arrive", "errors of two kinds are retried"
+    "an output is repeated",
+    "a message is delivered again",
+    "a retry is written only to some sinks",
+    "outcomes are pruned",
+    *["kill", "lose reply", "refuse", "break", "take over", "freeze and take over"],
 )
-@random_examples(16)
-def test_kills_change_nothing_for_source_sinks_and_ledger(seed: int) -> None:
-    rng = Random(seed)
-    kinds = rng.choices(["slow", "quick", *LEDGER_COLUMNS], k=rng.randint(6, 12))
-    faults = [generate_fault(rng) for _ in range(rng.randint(1, 4))]
-    with Simulation(seed=seed) as sim:
-        example = Example(sim, kinds, rng.randint(1, 4), faults)
-        example.run()
-        example.repair()
-        example.run()
+@random_examples(12)
+def test_faults_change_nothing_for_source_functions_sinks_and_operator(seed: int) -> None:
+    """The first job stays in the journal, where the second must neither read nor change its rows."""
+    with small_simulation(rng := Random(seed)) as sim:
+        sim.serve(Work, name="work")
+        Job(sim, rng, "first").play(deletes_job=False)
+        sim.run(DEADLINE_S + 0.1)
+        Job(sim, rng, "second").play(deletes_job=True)

@@ -1,0 +1,204 @@
+"""Keeps a named job running under faults, for the models that play its operator.
+
+A model works in rounds. It feeds the source or gives a command, waits until the job has come to rest, and then compares
+everything that a user can see with its own prediction. No fault may change that prediction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import Any, NamedTuple
+
+import pytest
+
+from palm import JobTakenOver
+from palm.named_jobs import commit, iterator_source, outbox, runner, sender, shared_state, waiting_results
+from palm.named_jobs.streams import partitions, reading, tables, watermarks
+from palm.named_jobs.streams import sender as stream_sender
+from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
+from palm.testing import Simulation
+from tests.support.rare_states import reach
+
+HEARTBEAT_S, IDLE_S, POLL_S, REST_WITHIN_S = 0.25, 1.0, 0.1, 30
+
+LIMITS = [
+    ([commit], "CHUNK_MESSAGES", [1, 2, 3, 5]),
+    ([commit], "CHUNK_BYTES", [4, 1000, 1000]),
+    ([shared_state, waiting_results], "MAX_BACKLOG", [3, 1000, 1000]),
+    ([outbox], "MAX_OUTPUT_BYTES", [100, 10_000]),
+    ([outbox], "MAX_OUTPUT_COMMITS", [2, 1000]),
+    ([sender], "ROTATE_AFTER_MESSAGES", [2, 1000]),
+    ([iterator_source], "BATCH_RECORDS", [2, 1000]),
+    ([iterator_source], "IDLE_WAIT_S", [HEARTBEAT_S]),
+    ([runner], "HEARTBEAT_INTERVAL_S", [HEARTBEAT_S]),
+    ([runner], "STOP_WAIT_S", [2 * HEARTBEAT_S]),
+    ([stream_sender], "MIN_BATCH", [1, 3, 16]),
+    ([stream_sender], "TARGET_BATCH_S", [0.05, 0.05, 1]),
+    ([stream_sender], "RESET_CHECK_INTERVAL_S", [HEARTBEAT_S]),
+    ([partitions], "ROUND_S", [0.05]),
+    ([partitions], "MIN_PARTITIONS", [1]),
+    ([partitions], "MAX_PARTITIONS", [1, 2]),
+    ([partitions], "MAX_REQUEST_EVENTS", [2, 1000, 1000]),
+    ([partitions], "REQUEST_BYTES", [300, 100_000]),
+    ([reading], "PAGE_ROWS", [2]),
+    ([tables], "ROWS_PER_STATEMENT", [2, 1024]),
+    ([watermarks], "PARTITION_IDLE_S", [IDLE_S]),
+]
+"""Small values for sizes and intervals, so that a few messages meet every limit within a few simulated seconds."""
+
+
+@contextmanager
+def small_simulation(rng: Random) -> Iterator[Simulation]:
+    with pytest.MonkeyPatch.context() as patch:
+        for modules, name, values in LIMITS:
+            value = rng.choice(values)
+            for module in modules:
+                patch.setattr(module, name, value)
+        logging.disable(logging.CRITICAL)  # formatting the tracebacks would take a tenth of the time
+        try:
+            with Simulation(seed=rng.randrange(2**32)) as sim:
+                yield sim
+        finally:
+            logging.disable(logging.NOTSET)
+
+
+class Broken(Exception):
+    """A source or sink has failed once."""
+
+
+class Fault(NamedTuple):
+    """A fault that comes before or after the `count`th step of a kind."""
+
+    action: str
+    step: str
+    phase: str
+    count: int
+
+
+def generate_fault(rng: Random) -> Fault:
+    action, step = rng.choice(
+        [
+            *[("kill", "COMMIT")] * 3,
+            *[("kill", "write")] * 2,
+            ("lose reply", "COMMIT"),
+            ("refuse", "COMMIT"),
+            ("break", "write"),
+            ("break", "read"),
+            ("take over", "COMMIT"),
+            ("freeze and take over", "COMMIT"),
+            ("freeze and take over", "write"),
+        ]
+    )
+    phase = "before" if action in ("lose reply", "refuse") else rng.choice(["before", "after"])
+    return Fault(action, step, phase, rng.randint(1, 6 if step == "COMMIT" else 2))
+
+
+class Supervisor:
+    """Runs the job `name` in the background, and again whenever it stops. `run` takes a client and starts a run."""
+
+    def __init__(self, sim: Simulation, name: str, run: Callable[[Any], Any]) -> None:
+        self.sim, self.name, self._run = sim, name, run
+        self.jobs = sim.client(name="operator").named_jobs
+        self.client = sim.async_client()
+        self.faults: list[Fault] = []
+        self.has_had_fault = False
+        self._tasks: list[asyncio.Task] = []
+        self._steps = 0
+        self._must_take_over = self._must_break = False
+        self._other_rows = self._dump()
+        sim.cluster.world.observers.append(self._on_effect)
+
+    def start(self) -> None:
+        async def create_task() -> asyncio.Task:
+            return asyncio.create_task(self._run(self.client))
+
+        self._tasks.append(self.sim.complete(create_task()))
+
+    @contextmanager
+    def step(self, name: str) -> Iterator[None]:
+        """Let faults come before and after the work of a source or sink."""
+        with effect("http", name):
+            self._break_if_due(name)
+            yield
+        self._break_if_due(name)
+
+    def _break_if_due(self, name: str) -> None:
+        if self._must_break:
+            self._must_break = False
+            raise Broken(name)
+
+    def _on_effect(self, one: Effect, phase: str) -> LoseReply | Refuse | None:
+        """Inject the next fault if its step has come."""
+        if not self.faults or self.faults[0][1:3] != (one.description.split()[0], phase):
+            return None
+        self._steps += 1
+        if self._steps < self.faults[0].count:
+            return None
+        action, self._steps, self.has_had_fault = self.faults.pop(0).action, 0, True
+        reach(action)
+        self._must_break |= action == "break"
+        if action == "kill":
+            self.sim.crash(self.client)
+        if action == "freeze and take over":
+            self.sim.freeze(self.client, 4 * POLL_S)
+        self._must_take_over |= action.endswith("take over")
+        return {"lose reply": LoseReply(), "refuse": Refuse()}.get(action)
+
+    def wait_until(self, is_done: Callable[[], bool]) -> bool:
+        """Keep the job running until the condition holds, for at most `REST_WITHIN_S`."""
+        deadline = self.sim.now + REST_WITHIN_S
+        while self.sim.now < deadline:
+            self.sim.run(POLL_S)
+            self._restart_if_stopped()
+            if len(self._tasks) <= 1 and is_done():
+                return True
+        return False
+
+    def _restart_if_stopped(self) -> None:
+        if self._must_take_over:
+            self._must_take_over, self.client = False, self.sim.async_client()
+            self.start()
+        for task in [task for task in self._tasks if task.done()]:
+            self._tasks.remove(task)
+            if not isinstance(task.exception(), JobTakenOver | Broken):
+                task.result()
+            elif not self._tasks and (info := self.jobs.info(self.name)).state != "finished":
+                assert info.state == "stopped" and info.error.startswith("Broken: "), info
+                self.start()
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._tasks)
+
+    def is_at_rest(self, sent: int) -> bool:
+        """Whether the job has read so many messages, and has nothing left to send or write."""
+        busy = [
+            "palm_outbox WHERE job = jobs.id",
+            "palm_rejected_results WHERE job = jobs.id AND is_queued",
+            "palm_stream_stages WHERE job = jobs.id AND reset_to IS NOT NULL",
+        ]
+        conditions = "".join(f" AND NOT EXISTS (SELECT 1 FROM {rows})" for rows in busy)
+        ended = "delivered + failed + expired + dead_lettered"
+        sql = f"SELECT sent, {ended} FROM palm_jobs AS jobs WHERE name = ? AND state <> 'stopped'{conditions}"
+        return self.query(sql, self.name) == [(sent, sent)]
+
+    def query(self, sql: str, *parameters: Any) -> list[tuple]:
+        with self.sim.journal.transaction(read_only=True) as tx:
+            return tx.execute(sql, parameters)
+
+    def end(self, *, deletes_job: bool) -> None:
+        """Check that the job has left the rows of earlier jobs alone, and that deleting it leaves none of its own."""
+        self.sim.cluster.world.observers.remove(self._on_effect)
+        if deletes_job:
+            self.jobs.delete(self.name)
+            assert self._dump() == self._other_rows
+        else:
+            assert self._dump() >= self._other_rows
+
+    def _dump(self) -> set[tuple]:
+        names = self.query("SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE 'palm%'")
+        return {(name, *row) for (name,) in names for row in self.query(f"SELECT * FROM {name}")}
