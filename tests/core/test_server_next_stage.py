@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 from palm.core.effect import Abandon, Send, WatchServer
-from palm.core.event import Bounced, ControlReceived, InstanceDown, InstanceUp
+from palm.core.event import Bounced, ControlReceived, DrainRequested, InstanceDown, InstanceUp
 from palm.core.limits import QUEUED_BYTES
 from palm.core.message import (
     Batch,
     Done,
     Header,
+    Hello,
     LostMessages,
     Ping,
     Pong,
@@ -412,3 +413,13 @@ def test_moved_result_counts_a_death_but_is_not_resent() -> None:
     server.post(InstanceDown("two", peer_of("two")))
     reports = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
     assert [(report.sequences, report.kept) for report in reports] == [((1,), False), ((0,), True)]
+
+
+@pytest.mark.parametrize("status", [Status.FAILED, Status.EXPIRED, Status.EMPTY])
+def test_message_that_has_ended_is_not_returned_to_its_sender_as_a_payload(status: Status) -> None:
+    """The sender would pass it on again without its status, and the function would run on an error or on nothing."""
+    server, sender = Server(server="two"), peer_of("one")
+    server.post(ControlReceived(sender, Hello(1, server.peer, "palm", "one", paced=True)), DrainRequested())
+    server.receive(0, 1, peer=sender, header=CHAINED.at_stage(1), statuses=[status, Status.OK])
+    assert server.sent_to(sender) == [Item(1, b"1", Status.AWAY)]
+    assert server.sent_to(CLIENT) == [Item(0, b"two.g", Status.AWAY)]

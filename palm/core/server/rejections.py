@@ -14,6 +14,7 @@ from palm.core.message import (
     Recall,
     Retry,
     Status,
+    partition_messages,
 )
 from palm.core.peers.callers import Callers
 from palm.core.server.dedup_tables import DedupTables, table_key
@@ -105,9 +106,14 @@ class Rejections:
         """
         client = accepted.header.job.client
         is_client_stalled = self._callers.has_departed(client) or self._replies.is_backlogged(client)
-        if self.can_return(accepted) and (accepted.header.direction or not is_client_stalled):
-            return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
-        return self.reject_to_client(accepted.table, accepted.batch, now)
+        batch = accepted.batch
+        if not self.can_return(accepted) or (is_client_stalled and not accepted.header.direction):
+            return self.reject_to_client(accepted.table, batch, now)
+        # Returning a message overwrites its status. One that has failed, expired or produced nothing at an earlier
+        # stage would then come back as an ordinary payload.
+        ended, rest = partition_messages(batch, [index for index, status in enumerate(batch.statuses or ()) if status])
+        effects = self.reject_to_client(accepted.table, ended, now) if ended else []
+        return effects + self.return_to_sender(accepted, rest.sequences, self._state.rejection_status, now)
 
     def return_to_sender(
         self, accepted: AcceptedBatch, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
