@@ -574,7 +574,7 @@ def test_cancelling_a_message_cancels_its_parts():
     dispatch.table.add(
         1, batch_of(*(item_at(sequence, (FanOut(0, 1, 0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None
     )
-    [[_, _, gone, _]], workers = dispatch.cancel(JOB, {0})
+    [[_, _, gone, *_]], workers = dispatch.cancel(JOB, {0})
     assert [int(one) for one in gone] == [0] and workers == [] and dispatch.queued == 1
 
 

@@ -29,6 +29,8 @@ class RemovedMessages(NamedTuple):
     """The latest attempt number of each at-most-once message. A message's attempt number increases each time a worker
     hands the message back to the leader.
     """
+    tries: int = 0
+    """How many times the function has raised for these messages."""
 
 
 class UnitTable:
@@ -189,7 +191,7 @@ class UnitTable:
         batch = select_messages(unit.messages, indices)
         attempts = batch.attempts if unit.header.at_most_once else None
         self.forget(unit.header, batch.sequences)
-        return RemovedMessages(unit.invoke_id, unit.header, list(batch.sequences), attempts)
+        return RemovedMessages(unit.invoke_id, unit.header, list(batch.sequences), attempts, batch.tries)
 
     def forget(self, header: Header, sequences: Iterable[int]) -> None:
         unit_of = self.unit_of[header]

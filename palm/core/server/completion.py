@@ -99,13 +99,17 @@ class Completion:
             return [Abandon(header.job, is_over=False)]
         return []
 
-    def release(self, invoke_id: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
+    def release(
+        self, invoke_id: int, sequences: Sequence[int], status: Status | None, now: int, tries: int = 0
+    ) -> list[Effect]:
         """Remove accepted messages that will not run on this instance. The sender of the messages is notified with
-        `status` (AWAY or BUSY), unless `status` is None.
+        `status` (AWAY or BUSY), unless `status` is None. `tries` says how often their function has raised.
         """
         accepted = self.free_capacity(invoke_id, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
-            return self._rejections.return_to_sender(accepted, sequences, status, now)
+            # Without the new count, the sender would take the messages for unstarted, and reset their retries.
+            retry = Retry(tries, 0) if tries > accepted.batch.tries else None
+            return self._rejections.return_to_sender(accepted, sequences, status, now, retry)
         return self._rejections.release_to_client(accepted, sequences, status, now)
 
     def free_capacity(self, invoke_id: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> AcceptedBatch:
