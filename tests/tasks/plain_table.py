@@ -1,0 +1,258 @@
+"""The tasks of one namespace as a plain list, with the rules that the journal's SQL must follow."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, NamedTuple
+
+import palm
+from tests.support.rare_states import reach
+
+MAX_CRASHES, MAX_SHARED_CRASHES, SUSPECT_CRASHES, SUSPECT_TURN_S = 5, 10, 2, 10
+PUBLIC_STATES = {"scheduled": "waiting", "ready": "waiting", "suspect": "waiting", "cancelled": "failed"}
+
+
+class Try(NamedTuple):
+    at: float
+    instance: str
+    error: type | None
+    started_at: float | None
+
+
+@dataclass(eq=False)
+class Task:
+    id: str
+    route: tuple[str, ...]
+    payload: bytes
+    enqueued_at: float
+    priority: int = 0
+    keep_s: float = inf
+    headers: dict[str, str] = field(default_factory=dict)
+    key: str | None = None
+    limit: int | None = None
+    unique: str | None = None
+    """Set only if the task can absorb others."""
+    parents: list[Task] = field(default_factory=list)
+    due_at: float = 0
+    start_by: float | None = None
+
+    state: str = "scheduled"
+    is_blocked: bool = False
+    is_deleted: bool = False
+    has_used_turn: bool = False
+    """Whether it has been claimed since it was last unblocked."""
+    visiting: str | None = None
+    """The server of a later stage, while its dispatchers have the task."""
+    stage: int = 0
+    inputs: tuple[bytes, ...] = ()
+    """The results of the stage before `stage`."""
+    replay_from: str = "start"
+    attempts: int = 0
+    failed_tries: int = 0
+    crashes: int = 0
+    dispatcher: str = ""
+    claim: Any = None
+    """The claim whose function has not returned."""
+    started_at: float | None = None
+    finished_at: float | None = None
+    error: type | None = None
+    results: tuple[bytes, ...] | None = None
+    tries: list[Try] = field(default_factory=list)
+    progress: tuple[int, Any] | None = None
+    """The stage that has set the value, and the value."""
+
+    @property
+    def home(self) -> str:
+        return self.route[0].partition(".")[0]
+
+    @property
+    def server(self) -> str:
+        return self.visiting or self.home
+
+    @property
+    def lane(self) -> tuple:
+        return self.route, self.priority, self.stage, self.stage > 0 and len(self.inputs) > 1
+
+    @property
+    def public_state(self) -> str:
+        return PUBLIC_STATES.get(self.state, self.state)
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.finished_at is None
+
+    @property
+    def kept_until(self) -> float:
+        return inf if self.is_unfinished else self.finished_at + self.keep_s
+
+    def passes(self, target: str) -> bool:
+        """Whether the route has this server, function or `server.function`."""
+        return not target or any(target in (stage, *stage.split(".")) for stage in self.route)
+
+    def go_to_stage(self, stage: int, inputs: tuple[bytes, ...], is_once: bool) -> None:
+        self.stage, self.inputs, self.failed_tries, self.crashes, self.start_by = stage, inputs, 0, 0, None
+        if is_once:
+            self.replay_from = "stage"
+
+
+class PlainTable:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.tasks: list[Task] = []
+        self.paused: set[str] = set()
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+
+    def exists(self, task: Task) -> bool:
+        if task.is_deleted or task.kept_until > self.now:
+            return not task.is_deleted
+        is_needed = any(task in other.parents and other.is_unfinished for other in self.tasks)
+        if is_needed:
+            reach("a task is kept for its dependent")
+        return is_needed
+
+    def existing(self, state: str | None = None, server: str | None = None, function: str = "") -> list[Task]:
+        matching = (task for task in self.tasks if state in (None, task.public_state) and server in (None, task.home))
+        return [task for task in matching if task.passes(function) and self.exists(task)]
+
+    def find(self, id: str | None) -> Task | None:
+        return next((task for task in self.tasks if task.id == id and self.exists(task)), None)
+
+    def is_paused(self, task: Task) -> bool:
+        return any(map(task.passes, self.paused))
+
+    def is_late(self, task: Task) -> bool:
+        return task.state in ("scheduled", "ready") and not task.crashes and (task.start_by or inf) <= self.now
+
+    def absorbing(self, new: Task, unique: str) -> list[Task]:
+        """Return the newest of the tasks that can stand for a new one."""
+        same = unique, new.route, new.payload
+        twins = [task for task in self.tasks if (task.unique, task.route, task.payload) == same]
+        twins = [task for task in twins if task.is_unfinished and task.started_at is None]
+        return [task for task in twins if task.enqueued_at == twins[-1].enqueued_at]
+
+    def counts(self, server: str) -> Counter[str]:
+        tasks = [task for task in self.tasks if task.server == server and not task.is_deleted]
+        names = {"scheduled": "delayed", "ready": "waiting", "suspect": "waiting"}
+        return Counter(names.get(task.state, task.state) for task in tasks if task.kept_until > self.now)
+
+    # -- changes ------------------------------------------------------------------------------------------------------
+
+    def finish(self, task: Task, error: type | None) -> None:
+        task.state = {None: "done", palm.JobCancelled: "cancelled"}.get(error, "failed")
+        task.error, task.finished_at, task.visiting, task.is_blocked = error, self.now, None, False
+
+    def record_try(self, task: Task, error: type, instance: str = "") -> None:
+        task.tries.append(Try(self.now, instance or task.dispatcher, error, task.started_at))
+
+    def cancel(self, task: Task) -> None:
+        if task.state == "running":
+            self.record_try(task, palm.JobCancelled)
+        self.finish(task, palm.JobCancelled)
+
+    def delete(self, task: Task) -> None:
+        task.is_deleted = True
+        if task.is_unfinished:
+            self.finish(task, palm.JobCancelled)
+
+    def with_dependents(self, tasks: list[Task]) -> list[Task]:
+        """Return these tasks, and those that a replay revives with them."""
+        found = list(tasks)
+        for task in self.tasks:
+            has_failed = task.error is palm.DependencyFailed and task.kept_until > self.now and not task.is_deleted
+            if has_failed and task not in found and any(parent in found for parent in task.parents):
+                found.append(task)
+        return found
+
+    def replay(self, tasks: list[Task]) -> None:
+        for task in tasks:
+            task.start_by, task.due_at = None, self.now
+        for task in self.with_dependents(tasks):
+            task.state, task.is_blocked, task.error, task.finished_at = "scheduled", True, None, None
+            task.failed_tries = task.crashes = 0
+            if task.replay_from == "start":
+                task.stage = 0
+            elif task.stage:
+                reach("a replay resumes after an at-most-once stage")
+            if task.results is not None:
+                reach("a replay finds a late result")
+                self.finish(task, None)
+
+    def start(self, task: Task, dispatcher: str, claim: object) -> None:
+        task.state, task.started_at, task.dispatcher, task.claim = "running", self.now, dispatcher, claim
+        task.attempts += 1
+        task.has_used_turn = True
+
+    def undo_start(self, task: Task) -> None:
+        task.state = "ready"
+        task.attempts -= 1
+        if not task.attempts and not task.stage:
+            task.started_at, task.has_used_turn = None, False
+
+    def crash(self, task: Task, *, is_shared: bool) -> None:
+        self.record_try(task, palm.FateUnknown)
+        task.crashes += 1
+        if task.crashes >= (MAX_SHARED_CRASHES if is_shared else MAX_CRASHES):
+            reach("a task is dead-lettered beside others" if is_shared else "a task is dead-lettered alone")
+            self.finish(task, palm.DeadLettered)
+        else:
+            task.state = "suspect" if task.crashes >= SUSPECT_CRASHES else "ready"
+
+    def release_suspect(self, server: str) -> None:
+        """Let the oldest suspect run, unless another has just had its turn."""
+        suspects = [task for task in self.tasks if task.server == server and task.crashes >= SUSPECT_CRASHES]
+        suspects = [task for task in suspects if not self.is_paused(task)]
+        turns = [max(task.due_at, task.started_at) for task in suspects if task.state in ("ready", "running")]
+        first = next((task for task in suspects if task.state == "suspect"), None)
+        if first and max(turns, default=0) <= self.now - SUSPECT_TURN_S:
+            first.state, first.due_at = "ready", self.now
+        elif first:
+            reach("a suspect waits for another")
+
+    # -- what follows from a change -----------------------------------------------------------------------------------
+
+    def fail_dependents(self) -> None:
+        """One pass is enough, because a task depends only on older ones."""
+        for task in self.tasks:
+            if task.is_unfinished and any(parent.public_state == "failed" for parent in task.parents):
+                self.finish(task, palm.DependencyFailed)
+
+    def expire(self) -> None:
+        self.fail_dependents()
+        for task in filter(self.is_late, self.tasks):
+            self.finish(task, palm.DeadlineExpired)
+        self.fail_dependents()
+
+    def unblock(self, still_blocked: set[str]) -> None:
+        """Unblock the tasks whose turn it is. If the rules leave a choice, follow the journal's `still_blocked`."""
+        keys_in_demand = set[str | None]()
+        for task in self.tasks:
+            if task.is_blocked:
+                has_parents = any(parent.state != "done" for parent in task.parents)
+                if has_parents or task.key in keys_in_demand or not self._has_turn(task, still_blocked):
+                    keys_in_demand |= {task.key} - {None}
+                else:
+                    task.is_blocked = task.has_used_turn = False
+            if task.state == "scheduled" and not task.is_blocked and task.due_at <= self.now:
+                task.state = "ready"
+
+    def _has_turn(self, task: Task, still_blocked: set[str]) -> bool:
+        if task.key is None:
+            return True
+        same_key = [other for other in self.tasks if other.key == task.key]
+        unblocked = [other for other in same_key if other.is_unfinished and not other.is_blocked]
+        occupants = {*unblocked, *(other for other in same_key if other.claim)}
+        if task.claim or len(occupants) >= min(one.limit or 1 for one in (task, *occupants)):
+            return False
+        unclaimed = [other for other in unblocked if not other.has_used_turn]
+        if any(other.started_at is None and _could_overtake(task, other, self.now) for other in unclaimed):
+            reach("a task waits so as not to overtake")
+            return False
+        return not unclaimed or task.id not in still_blocked
+
+
+def _could_overtake(task: Task, earlier: Task, now: float) -> bool:
+    is_same_queue = (task.route, task.priority) == (earlier.route, earlier.priority)
+    return not is_same_queue or earlier.due_at > max(now, task.due_at) or earlier.unique is not None

@@ -1,0 +1,107 @@
+"""A stand-in for a dispatcher, which runs the real one's SQL but no functions, threads or timers, with a clock and a
+database to run it on.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from palm.journal.sqlite import SqliteConnection
+from palm.ports.journal import Journal
+from palm.tasks import blocking, notices, timers
+from palm.tasks.claims import Claims
+from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.roster import Roster
+from palm.tasks.transaction import TaskTransaction, task_transaction
+
+
+class Clock:
+    now = 0.0
+
+
+@pytest.fixture
+def own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the code of tasks read `Clock`."""
+    clock = SimpleNamespace(time=lambda: Clock.now, monotonic=lambda: Clock.now)
+    for module in "insertion", "progress", "requests", "roster", "schedules", "table", "transaction":
+        monkeypatch.setattr(f"palm.tasks.{module}.time", clock)
+
+
+class MemoryDatabase:
+    dialect, url = "sqlite", "sqlite://"
+
+    def connect(self) -> SqliteConnection:
+        raw = sqlite3.connect(":memory:", isolation_level=None, cached_statements=1_000)
+        raw.execute("PRAGMA foreign_keys = ON")
+        return SqliteConnection(raw, self.url, print)
+
+
+def start_afresh(journal: Journal) -> None:
+    """Reset the clock, and empty the journal, which is much faster than creating one."""
+    Clock.now = 1_800_000_000.0
+    with journal.transaction() as tx:
+        tx.execute("UPDATE palm_tasks SET is_watched = 0")
+        for table in "tasks", "task_pauses", "task_rates", "schedules", "dispatchers":
+            tx.execute(f"DELETE FROM palm_{table}")
+
+
+class TableDispatcher:
+    """It searches the table only in `sweep`, so it misses any work for which a notice is missing or wrong."""
+
+    def __init__(self, journal: Journal, namespace: str, server: str, id: str) -> None:
+        self.journal, self.namespace, self.server, self.id = journal, namespace, server, id
+        self.claims, self.roster = Claims(namespace, server, id), Roster(server, id, "machine")
+        self.lanes = ReadyLanes(self.claims)
+        self.notices = [""]
+        self.due_at, self.due_since = inf, 0.0
+        self.beat()
+
+    @contextmanager
+    def transaction(self) -> Iterator[TaskTransaction]:
+        with task_transaction(self.journal, self.namespace) as tx:
+            yield tx
+        self.notices += [text for server, text in tx.notices if server == self.server]
+
+    def beat(self) -> None:
+        with self.transaction() as tx:
+            self.roster.beat(tx, [], {}, [], {})
+
+    def settle(self, numbers: list[int]) -> None:
+        blocking.settle(self.transaction, numbers)
+
+    def sweep(self) -> None:
+        self.notices += ["", f"{notices.CHECK} 0"]
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.notices) or self.due_at <= Clock.now
+
+    def work(self) -> None:
+        """Act on the notices and on the tasks that are due."""
+        must_scan, check_from = False, []
+        texts, self.notices = self.notices, []
+        for text in texts:
+            match text.split():
+                case [notices.READY, first, tag]:
+                    must_scan |= not self.lanes.on_ready(int(first), tag)
+                case [notices.DUE, at]:
+                    self.due_at, self.due_since = min(self.due_at, float(at)), min(self.due_since, float(at))
+                case [notices.CHECK, first]:
+                    check_from.append(int(first))
+                case []:
+                    must_scan = True
+        with self.transaction() as tx:
+            if must_scan:
+                self.lanes.scan(tx)
+                self.due_at, self.due_since = timers.next_due(tx, self.server, 0, ""), 0
+            if self.due_at <= tx.now:
+                self.due_since = timers.start_due(tx, self.server, self.due_since, "")
+                self.due_at = timers.next_due(tx, self.server, self.due_since, "")
+            unchecked = blocking.unchecked(tx, min(check_from)) if check_from else []
+        self.settle(unchecked)
