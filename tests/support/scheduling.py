@@ -14,6 +14,8 @@ CPU_BOUND = (
     *(f"tests/{name}/" for name in ("payloads", "scenarios", "sim", "system", "testing", "wire")),
     "examples/",
     "tests/test_house.py",
+    "tests/named_jobs/test_model",
+    "tests/tasks/test_model",
 )
 INDEPENDENT_TESTS = ("tests/scenarios/test_sweep.py", "tests/scenarios/test_planted.py")
 """The files whose tests share no fixtures, and are scheduled individually."""
@@ -41,6 +43,8 @@ SLOWEST = (
     "tests/typing/",
     *(f"tests/{name}/" for name in ("django", "process", "connectors", "net", "browser", "conformance", "hosts")),
     *(f"tests/{name}/" for name in ("languages", "testbed", "released", "bench", "gateway", "cli", "client")),
+    "tests/named_jobs/test_model",
+    "tests/tasks/test_model",
     "tests/system/test_generated_clusters.py",
     "tests/sim/test_scheduling.py",
     "tests/lab/",
