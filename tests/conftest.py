@@ -147,6 +147,18 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Mark the cases of a test as `long` unless its `sample` mark names them."""
+    cases = yield
+    if isinstance(cases, list) and cases and (sample := cases[0].get_closest_marker("sample")):
+        by_id = {case.callspec.id: case for case in cases}
+        assert set(sample.args) <= by_id.keys(), f"CI's sample {sample.args} is not among the cases {list(by_id)}"
+        for name in by_id.keys() - sample.args:
+            by_id[name].add_marker(pytest.mark.long)
+    return cases
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
     from tests.support.scheduling import Scheduling

@@ -248,7 +248,7 @@ def test_each_example_is_listed_and_run(folder: str) -> None:
     assert folder in RUNS or (EXAMPLES.parent / TESTED_SEPARATELY[folder]).is_file()
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", sampled(ALL, in_ci=ALL.keys() - {"nexmark", "reduce"}))
 def test_the_example_in_the_simulator(name: str) -> None:
     """No example waits for timers: each function takes at most a millisecond."""
     servers, use, size = ALL[name]

@@ -71,6 +71,7 @@ def test_commands_print_what_the_page_shows(folder: Path, running: Cluster, serv
         assert_shown(command, start(command, folder, running).communicate(timeout=120)[0])
 
 
+@pytest.mark.long
 def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running: Cluster, server: Running) -> None:
     """The worker is killed after the first quarter of the job, and the supervisor replaces it."""
     victim = min(pids(running))

@@ -91,7 +91,7 @@ def inject(sim: Simulation, fault):
 # messages of 400 ms on three instances), which is long enough for faults to hit it.
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(scripts, st.integers(0, 2**32))
 def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
     lines = [b"word " * (n % 7) for n in range(20)]

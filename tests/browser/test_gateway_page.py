@@ -179,6 +179,7 @@ def statuses(count: int) -> Iterator[InstanceStatus]:
         yield InstanceStatus(instance, pong, functions=(FunctionCounts("f" * 128, 9, 1, 1, 9, 9, (0, 9)),))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", sampled([1, 50, 1000], in_ci=[50]))
 @pytest.mark.parametrize(("width", "scheme"), sampled([(1280, "light"), (390, "dark")], in_ci=[(390, "dark")]))
 def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: int, width: int, scheme: str) -> None:
@@ -323,6 +324,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         assert stranded.info().is_cancelled and tab.evaluate("window.pwned") is None
 
 
+@pytest.mark.sample("read")
 @pytest.mark.parametrize("token", ["read", "operator"])
 def test_page_of_one_task_follows_it_and_shows_its_payload_only_to_an_operator(
     opened: Open, own: Cluster, tmp_path: Path, token: str

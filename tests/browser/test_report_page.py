@@ -262,7 +262,7 @@ def test_tags_in_names_and_reasons_are_text(
 
 
 @pytest.mark.parametrize(
-    ("width", "scheme"), sampled(product([390, 1280, 1920], ["light", "dark"]), in_ci=[(390, "dark"), (1280, "light")])
+    ("width", "scheme"), sampled(product([390, 1280, 1920], ["light", "dark"]), in_ci=[(1280, "light")])
 )
 def test_page_is_readable_at_every_width(opened: Open, report: str, width: int, scheme: str) -> None:
     """Nothing overflows sideways, text has a contrast of at least 4.5:1, and the canvases are not empty."""

@@ -53,6 +53,7 @@ def test_demo_processes_the_standard_library_by_default() -> None:
     assert value["totals_match"] is True and value["messages"] == len(list(work.standard_library())) > 500
 
 
+@pytest.mark.sample("2")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_leaves_no_process_behind(number: signal.Signals) -> None:
     """After SIGINT or SIGTERM, the demo's three children are gone by the time it exits."""
@@ -74,6 +75,7 @@ def test_killed_demo_leaves_no_process_behind() -> None:
     wait_gone(children)
 
 
+@pytest.mark.long
 def test_demo_reports_a_dead_server_and_cleans_up() -> None:
     """The demo prints one line, exits with 1, and leaves no process."""
     with demo() as process:

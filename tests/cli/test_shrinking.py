@@ -61,6 +61,7 @@ def found_files(path: Path) -> list[Path]:
     return sorted((path.parent / "found").iterdir()) if (path.parent / "found").exists() else []
 
 
+@pytest.mark.long
 def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """After a sweep, shrinking is automatic. It keeps only the necessary fault and message, and writes a file that
     fails the same way with exit code 3.

@@ -135,6 +135,7 @@ def test_sweep_progress_fits_the_terminal(width: int) -> None:
     assert "341/1000" in line and "339 hold" in line
 
 
+@pytest.mark.long
 def test_sweep_ends_quietly_when_stdout_is_closed(small: Path) -> None:
     """This happens with `palm simulate ... | head -1`."""
     command = [sys.executable, "-m", "palm", "simulate", str(small), "--seeds", "1..2", "--jobs", "1", "--json"]
@@ -164,6 +165,7 @@ def test_base_option_derives_reproducible_seeds(small: Path, capsys: pytest.Capt
     assert runs[0] == runs[1] and len(runs[0]) == 2 and min(runs[0]) > 1000
 
 
+@pytest.mark.long
 def test_compare_runs_a_scenario_in_both_worlds(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The output shows both verdicts for each check, and the difference in each figure."""
     assert main(["simulate", str(small), "--compare", "--scale", "0.5"]) == 0

@@ -52,6 +52,7 @@ def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess
             os.close(reads)
 
 
+@pytest.mark.sample("full")
 @pytest.mark.parametrize("stream_state", sampled(["closed", "gone", "full"], in_ci=["gone", "full"]))
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
@@ -70,6 +71,7 @@ def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, st
         assert process.wait(START_S) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stream_state", sampled(["closed", "gone", "full"], in_ci=["closed"]))
 def test_registry_with_unread_output_keeps_serving(stream_state: str) -> None:
     with run_with_unread_output(stream_state, "registry", "--port", "0") as process:

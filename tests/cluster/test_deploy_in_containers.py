@@ -24,7 +24,7 @@ from tests.support.cluster import cluster, wait_until
 from tests.support.containers import etcd_image, free_port
 from tests.support.tools import require
 
-pytestmark = pytest.mark.containers
+pytestmark = [pytest.mark.containers, pytest.mark.long]
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
@@ -182,7 +182,6 @@ def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str,
         yield Pod(name, spec, container)
 
 
-@pytest.mark.long
 def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path) -> None:
     """In any start order, pods become ready only once they have found each other. They drain on SIGTERM."""
     manifests = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))

@@ -105,6 +105,7 @@ def make_world(request: pytest.FixtureRequest) -> MakeWorld:
     return chosen
 
 
+@pytest.mark.sample("sim-clean.line-200-1", "sim-eights.add_pid-20|-8", "net-clean.line-200-1")
 @pytest.mark.parametrize(
     ("route", "payload", "for_each"),
     [

@@ -33,11 +33,11 @@ FILES = {
 REVOKED = SECURE / "revoked.yaml"
 PARTITION = ROOT / "scenarios" / "partition.yaml"
 
-LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-load", "leaders")
+LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-load", "leaders", "processes")
 """Run only by `nox -s whole`. In CI, tests/client/test_faults.py, tests/hosts and tests/process/test_secure.py cover
 the same faults on real processes.
 """
-LIGHTER = () if ALL else ("connections", "one-way", "processes")
+LIGHTER = () if ALL else ("connections", "one-way")
 """Run with fewer messages in CI, because their faults affect any message that is in flight."""
 CHANGES = {
     "connections": (

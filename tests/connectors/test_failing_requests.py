@@ -174,6 +174,7 @@ def test_a_missing_bucket_does_not_finish_a_source(s3, monkeypatch):
             read(s3.files("team/in"), start)
 
 
+@pytest.mark.sample("a[12]", "a::b")
 @pytest.mark.parametrize("name", ["a[12]", "a*", "a?", "a::b", "::"])
 def test_an_output_path_is_taken_literally(s3, client, tmp_path, name):
     s3.put("out/a", b"kept")

@@ -207,6 +207,20 @@ def parse(column, stored):
     return msgspec.convert(json.loads(stored, parse_float=str) if is_json else stored, COLUMNS[column], strict=False)
 
 
+@pytest.mark.sample(
+    "list-unhinted",
+    "list-model",
+    "csv-mapping",
+    "csv-record",
+    "jsonl-unhinted",
+    "jsonl-model",
+    "parquet-mapping",
+    "parquet-record",
+    "sqlite-unhinted",
+    "sqlite-record",
+    "postgresql-mapping",
+    "postgresql-model",
+)
 @pytest.mark.parametrize("function", ["unhinted", "mapping", "record", "model"])
 @pytest.mark.parametrize("source", ["list", "csv", "jsonl", "parquet", "sqlite", "postgresql"])
 def test_a_value_reaches_every_sink_unchanged_or_fails_with_its_column(

@@ -30,6 +30,7 @@ def run_pytest(folder: Path, *options: str, **variables: str) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.long
 def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
@@ -48,6 +49,7 @@ def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     run_pytest(tmp_path, *options, str(HERE / "model.py"), **variables)
 
 
+@pytest.mark.long
 def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytest_django(postgres_url: str) -> None:
     """The three files share a process, and so the simulator's PostgreSQL server. Only the last creates a database."""
     url, files = urlsplit(postgres_url), ("bank", str(HERE / "simulated_services.py"), str(HERE / "marked_tests.py"))
@@ -102,19 +104,20 @@ def test_tests_reach_no_real_journal_from_an_import_a_migration_or_a_test(runner
     assert [path.name for path in tmp_path.glob("*.db") if path.stat().st_size] == []
 
 
-ON_BOTH_DATABASES = "not (crashes or timeout_kills or cancelled_try or rate_and_pause or progress_is or read_back)"
-"""In CI, SQLite is spared the slow tests of the worker's processes and of arguments."""
+SLOW = "crashes or page_reads_few_rows or (aborts_its_running_statement and autocommit)"
+ON_BOTH_DATABASES = "only_if_its_transaction_commits or unique_task or journal_connection"
+"""In CI, SQLite gets only the tests of connections and transactions. `tests/test_guides.py` runs a worker on it."""
 
 
 @pytest.mark.parametrize(
     ("vendor", "selection"),
     [
-        ("postgresql", "not crashes"),
+        ("postgresql", f"not ({SLOW})"),
         ("sqlite3", ON_BOTH_DATABASES),
-        pytest.param("postgresql", "crashes", marks=pytest.mark.long),
+        pytest.param("postgresql", SLOW, marks=pytest.mark.long),
         pytest.param("sqlite3", "test", marks=pytest.mark.long),
     ],
-    ids=["postgresql", "sqlite3-sample", "postgresql-crashes", "sqlite3"],
+    ids=["postgresql", "sqlite3-sample", "postgresql-slow", "sqlite3"],
 )
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:
     database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": str(tmp_path / "shop.db")}

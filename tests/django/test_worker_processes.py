@@ -108,6 +108,7 @@ OPTIONS["SCHEDULES"] = {name: {"task": f"{name}.pid", "cron": "* * * * * *"} for
     assert str(worker.pid) not in project.read("importers").split()
 
 
+@pytest.mark.long
 def test_project_that_cannot_start_twice_runs_its_tasks_in_the_worker_and_warns(project: Project) -> None:
     worker = project.start(settings=ONLY_ONCE)
     assert [project.run(f"jobs.{name}") for name in ("pid", "timed_pid", "flaky")] == [worker.pid, worker.pid, 1]

@@ -14,6 +14,7 @@ import pytest
 from tests.gateway.conftest import Served
 
 
+@pytest.mark.long
 def test_generated_client_calls_functions(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It runs a call, a job and a stream, and parses an error."""
     (tmp_path / "config.json").write_text('{"post_hooks": []}')

@@ -6,6 +6,8 @@ import re
 import signal
 from pathlib import Path
 
+import pytest
+
 from palm.net.children.fork_server import ForkedProcess
 from tests.hosts.network import Host, network
 from tests.support.cluster import LETTERS, START_S, wait_until
@@ -57,6 +59,7 @@ def wait_for(log: Path, text: str) -> None:
     wait_until(lambda: text in log.read_text(), START_S, lambda: f"no {text!r}: {log.read_text()}")
 
 
+@pytest.mark.long
 def test_job_continues_when_another_process_takes_over_the_registry(tmp_path: Path) -> None:
     """The first process serves the registry even while its program is loading. When it stops, the others report that,
     one starts a new registry, all register there, and the store's next leader has a higher term.

@@ -118,6 +118,7 @@ def test_scenario_is_deterministic_across_processes(name: str, checker: Determin
     assert found.trace_hashes[0] == found.trace_hashes[1] != ""
 
 
+@pytest.mark.sample("order_of_a_set-for word in words:-word is b'")
 @pytest.mark.parametrize(
     ("function", "line", "message"),
     [

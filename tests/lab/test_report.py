@@ -62,6 +62,7 @@ def report_data(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> dict[s
     return table
 
 
+@pytest.mark.long
 def test_frame_log_does_not_change_the_trace(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
     assert run(scenario, 7).trace_hash == recorded[0].trace_hash
 

@@ -206,6 +206,7 @@ def _pseudo_random_result(candidate: Candidate, file: str, seed: int, target: Ta
 WHOLE = write(read(TWELVE_FAULTS, "twelve"))
 
 
+@pytest.mark.long
 @settings(max_examples=scaled(8))
 @given(st.integers(0, 2**32))
 def test_shrinking_never_returns_a_passing_scenario(seed: int) -> None:

@@ -83,6 +83,7 @@ def test_derived_seeds_depend_on_commit_and_scenario():
     assert len({*seeds, *others}) == 150 and all(0 <= seed < 2**63 for seed in seeds)
 
 
+@pytest.mark.long
 def test_no_process_outlives_a_killed_sweep() -> None:
     """SIGKILL allows no cleanup, so the workers must notice by themselves."""
     command = [sys.executable, "-m", "palm", "simulate", FAIR, "--seeds", "1..500", "--jobs", "2"]

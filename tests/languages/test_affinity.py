@@ -117,17 +117,20 @@ def test_command_line(served, owners, keys):
         assert subprocess.check_output([*command, "--affinity", key], text=True, timeout=120) == owners[key]
 
 
+@pytest.mark.long
 def test_java_and_javascript_jobs_are_refused(callers, url):  # noqa: F811  # the imported fixture
     [error] = callers.run(url, "job", "models.who", "affinity=a", lines=[])
     assert "BadRequest: a job cannot have affinity" in error
 
 
+@pytest.mark.sample("node-calls")
 @pytest.mark.parametrize("mode", [["calls"], ["calls", "once"], ["stream"]], ids=" ".join)
 def test_java_and_javascript_clients(callers, url, owners, mode):  # noqa: F811  # the imported fixture
     for key, owner in owners.items():
         assert callers.run(url, mode[0], "models.who", *mode[1:], f"affinity={key}", lines=["x"]) == [f"0 {owner}"]
 
 
+@pytest.mark.long
 def test_a_javascript_function(served, owners, node, tmp_path):  # noqa: F811  # the imported fixture
     script = tmp_path / "front.mjs"
     script.write_text(FRONT.format(library=json.dumps(str(Path(__file__).parents[2] / "javascript/server.js"))))

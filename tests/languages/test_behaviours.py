@@ -182,6 +182,7 @@ def perform(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[
 
 
 # The simulated tests come first, because a simulation would notice the open journal of a real client.
+@pytest.mark.sample("python", "node")
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
     with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:

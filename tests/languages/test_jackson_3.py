@@ -10,6 +10,8 @@ from palm import Client, MessageFailed
 from tests.languages.conftest import HERE, JAVA_COMMAND, compile_programs, fetch_dependencies
 from tests.languages.test_typed import simulated_client
 
+pytestmark = pytest.mark.long
+
 TREE = "Jackson 3's tools.jackson.databind..*Node: use a record, a Map, or the class from com.fasterxml"
 
 

@@ -173,6 +173,7 @@ def test_inherited_generic_types_are_those_that_the_server_chose(client: Client)
     assert_rejected(client, "values.classes", arguments | {"list": ["x"]}, "expected a UUID at $.list[0]")
 
 
+@pytest.mark.long
 def test_users_mapper_decides_names_and_strictness_but_not_the_form_of_bytes(client: Client) -> None:
     price = pydantic.create_model("Price", net_amount=(Decimal, ...), receipt=(bytes, ...))
     sent = price(net_amount=Decimal("1.5"), receipt=b"abcd")

@@ -191,6 +191,7 @@ class TestJavaServer(ShopTests):
         assert client.call("shop.generic", "x") == b"x!"
 
 
+@pytest.mark.long
 @JAVA
 def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str]) -> None:
     with pytest.raises(BadRequest) as caught:
@@ -208,6 +209,7 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
 
 
+@pytest.mark.long
 def test_java_server_is_found_through_subclasses_interfaces_and_proxies(classes: str) -> None:
     found = subprocess.check_output([*JAVA_COMMAND, "-cp", classes, "io.palm.Discovery"], text=True)
     assert found.splitlines() == [

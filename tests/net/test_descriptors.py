@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from subprocess import PIPE, STDOUT
 
+import pytest
 import zmq
 
 from palm.net.zmq.transport import ZmqTransport
@@ -213,6 +214,7 @@ def test_connect_without_descriptors_fails_after_a_warning() -> None:
     assert "of 128 file descriptors are in use" in warning
 
 
+@pytest.mark.long
 def test_client_connects_to_a_thousand_instances() -> None:
     """Every link comes up and uses four descriptors, and none leaks."""
 

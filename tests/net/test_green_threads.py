@@ -24,6 +24,7 @@ PATCHES = {
 }
 
 
+@pytest.mark.long
 def test_client_under_green_threads_fails_with_a_working_fix() -> None:
     """The test also applies the fix that the error suggests."""
 

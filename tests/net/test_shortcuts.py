@@ -1,7 +1,7 @@
 """A shortcut may change when a function runs, but never how often, on which thread, in which order or with which error.
 
-Generated servers run in real processes, with all shortcuts off, with each on alone, and with all on. Every run must
-match a model that knows no shortcut.
+Generated servers run in real processes, with all shortcuts off, with all on, and in `nox -s whole` with each on alone.
+Every run must match a model that knows no shortcut.
 """
 
 import json
@@ -16,6 +16,7 @@ import palm
 from palm.errors import HandlerFailed, MessageFailed
 from tests.net import shortcuts
 from tests.support.cluster import cluster, wait_until
+from tests.support.examples import ALL, seeds
 
 PRELUDE = """
 import asyncio, sys
@@ -153,8 +154,9 @@ def ask_reducer(client: palm.Client, function: str, argument: object):
     return json.loads(answer)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
+@pytest.mark.parametrize("seed", seeds(30))
 def test_shortcuts_change_only_when_functions_run(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    each_alone = [[name] for name in shortcuts.NAMES] if ALL else []
     rng, script, held = random.Random(seed), tmp_path / "generated.py", tmp_path / "held"
     functions = generate_functions(rng)
     prelude = PRELUDE.format(root=str(Path(__file__).parents[2]), held=str(held))
@@ -164,7 +166,7 @@ def test_shortcuts_change_only_when_functions_run(seed: int, tmp_path: Path, mon
     with cluster() as real:
         real.serve_classes(script, {"Work": 1, "Total": 1})
         with palm.Client(real.endpoint, timeout=20) as client:
-            for names in [[], *([name] for name in shortcuts.NAMES), shortcuts.NAMES]:
+            for names in [[], *each_alone, shortcuts.NAMES]:
                 print("switched on:", names)
                 shortcuts.switch(names)
                 client.call("work.switch", names)

@@ -64,6 +64,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's own peak")
 def test_large_batch_uses_little_memory(tmp_path: Path) -> None:
     """Only about 64 of 160 MiB are held at a time. All data is stored, and the next batch still works."""

@@ -263,6 +263,7 @@ def test_tables_keep_their_index_dtypes_and_missing_values() -> None:
         as_argument(encode_value(table)[:-20], pyarrow.Table)
 
 
+@pytest.mark.long
 def test_pandas_extension_types_survive_in_a_new_process() -> None:
     frame = pandas.DataFrame({"month": pandas.period_range("2026-01", periods=1), "bin": pandas.interval_range(0, 1)})
     code = (

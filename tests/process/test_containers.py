@@ -86,6 +86,7 @@ def test_pid_1_reaps_orphans_and_leaves_the_statuses_of_other_children_alone(tmp
         assert process.wait(60) == 42
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not os.path.exists("/proc/net/if_inet6"), reason="this kernel has no IPv6")
 @pytest.mark.parametrize(("hosts", "ip"), [("::1 pod", "::1"), ("::1 pod\n127.0.0.1 pod", "127.0.0.1")])
 def test_advertised_name_is_reached_over_ipv6_only_if_it_has_no_ipv4_address(hosts: str, ip: str, tmp_path) -> None:

@@ -85,6 +85,7 @@ def test_instance_that_cannot_register_is_alive_but_not_ready(made: Cluster, scr
     wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output, every_s=0.5)
 
 
+@pytest.mark.long
 def test_why_on_another_machine_names_an_instance_that_cannot_register(
     made: Cluster, script: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

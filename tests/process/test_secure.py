@@ -347,6 +347,7 @@ def test_secret_key_never_leaves_the_process(
     assert not any(form in seen for form in forms)
 
 
+@pytest.mark.long
 def test_older_release_is_told_why_it_cannot_serve(users: Etcd, ledger: Running) -> None:
     """An older instance sees a secure one as another kind of server under the same name."""
     with member(users, "caller") as caller:

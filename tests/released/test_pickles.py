@@ -15,7 +15,7 @@ import pytest
 
 import palm
 from tests.released import public_values
-from tests.released.test_together import RELEASES, released  # noqa: F401  # a fixture
+from tests.released.test_together import RELEASES, released, releases_from  # noqa: F401  # a fixture
 
 
 def run_in(released: str, *arguments: str, stdin: bytes = b"") -> bytes:  # noqa: F811  # the fixture's value
@@ -38,9 +38,7 @@ def differences(loaded: object, fresh: object, path: str) -> list[str]:
     return [problem for name, pair in pairs.items() for problem in differences(*pair, f"{path}.{name}")]
 
 
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:2]), *RELEASES[2:]]
-)
+@pytest.mark.parametrize("release", releases_from(0))
 def test_every_public_class_and_its_values_load(released: str) -> None:  # noqa: F811  # a fixture
     """A value that the release has pickled equals one that is made now from the same arguments."""
     samples = pickle.loads(run_in(released, public_values.__file__))
@@ -61,6 +59,7 @@ def test_every_public_class_and_its_values_load(released: str) -> None:  # noqa:
     assert sum(arguments is not None for _, _, arguments, _ in samples) > 40
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[-1:])
 def test_previous_release_loads_current_values(released: str) -> None:  # noqa: F811  # a fixture
     """During a deploy, a new server may return such a value to an old client."""

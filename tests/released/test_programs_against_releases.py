@@ -24,7 +24,7 @@ from tests.support.rare_states import reach
 
 OLDER, NEWER = "b3be1ae2", "c0e285a0"
 SEEDS = range(20 if ALL else 1)
-CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (16, 12)
+CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (2, 4)
 
 BLOCKING_FORMS = ["plain", "threaded", "retried", "child", "batch", "generator", "child generator"]
 ASYNC_FORMS = ["async", "async limited", "async batch", "async generator"]

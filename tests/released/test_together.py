@@ -166,7 +166,8 @@ def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -
         assert store.get("n") == b"60" and store.list() == ["code", "n"]
 
 
-@pytest.mark.parametrize("release", [pytest.param(RELEASES[0], marks=pytest.mark.long), RELEASES[1]])
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES[:2])
 def test_older_release_sees_the_trace_id_and_drops_the_headers(released: str) -> None:
     trace = bytes(range(16))
     with cluster() as deployment:

@@ -88,6 +88,7 @@ def site(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         yield Site(real, client, postgres_url, log)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", releases_from(2))
 def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: Site, released: str) -> None:
     """The old workers create the tables. Tasks are enqueued at each step, and each of their stages runs once."""

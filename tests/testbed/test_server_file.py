@@ -56,6 +56,7 @@ def test_object_from_init_is_usable_in_functions_in_both_worlds(tmp_path: Path) 
         assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 20
 
 
+@pytest.mark.sample("my-server.v2.py-two = 2")
 @pytest.mark.parametrize(
     ("name", "two"), [("my-server.v2.py", "two = 2"), ("spawned_shop/server.py", "from .numbers import two")]
 )

@@ -44,6 +44,7 @@ def test_associative_reduction_passes() -> None:
     check_reduction(lambda one, other: one + other, st.binary(max_size=4))
 
 
+@pytest.mark.long
 def test_float_rounding_is_tolerated() -> None:
     """This applies to numbers, dicts and arrays, but a larger error still fails."""
     floats = st.floats(-100, 100)

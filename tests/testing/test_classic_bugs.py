@@ -105,6 +105,7 @@ def test_writes_to_different_rows_are_not_called_a_race() -> None:
     assert "INSERT" in caught.value.__notes__[0] and "In between" not in caught.value.__notes__[0]
 
 
+@pytest.mark.sample("Balance-0.3", "Shipping-0.3")
 @pytest.mark.parametrize("budget_s", [0.3, pytest.param(10, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_fix_passes(kind: str, budget_s: float, capsys: pytest.CaptureFixture[str]) -> None:

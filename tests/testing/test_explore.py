@@ -234,6 +234,7 @@ def test_a_test_that_proves_little_gets_a_warning(use: Any, options: dict[str, A
         explore(budget_s=0.01, **options)(lambda sim: sim.serve(Work, name="work") and use(sim))()
 
 
+@pytest.mark.sample("0-0-100-3", "0-100-0-9")
 @pytest.mark.parametrize(
     ("first_run_s", "fixtures_s", "body_s", "points_tried"), [(100, 0, 0, 9), (0, 100, 0, 9), (0, 0, 100, MIN_RUNS)]
 )

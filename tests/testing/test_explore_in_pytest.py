@@ -166,6 +166,7 @@ def test_a_hypothesis_example_is_shrunk_and_replayed(folder: Path, output: str) 
     assert done.returncode == 1 and "`xx` ran twice" in done.stdout, done.stdout
 
 
+@pytest.mark.long
 def test_the_scenario_of_a_failed_test_is_broken(folder: Path, output: str) -> None:
     assert "`book[0]` was restarted.\n`a` ran twice" in output
     [replay] = re.findall(r"what it did: (.*)", output)

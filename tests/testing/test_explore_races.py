@@ -65,6 +65,7 @@ def test_a_stale_value_that_is_cached_after_its_invalidation_is_found(routes):
     assert re.search(r"read at .*SELECT city.* and wrote at .*store.put.* In between, .* did `UPDATE users", report)
 
 
+@pytest.mark.long
 def test_saving_a_stale_row_is_blamed_on_the_read_of_that_row_and_not_on_a_fault():
     lead, race, *rest = report_of("visit", "move", faults=["pause", "delay"]).splitlines()
     assert lead.startswith("This race needs no fault")

@@ -94,7 +94,8 @@ def observations(seed):
         return log, counts, sim.idle_time.skipped_ns
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 12))
 def test_a_run_with_skips_equals_a_full_simulation(seed, monkeypatch):
     monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**10)
     log, counts, skipped_ns = observations(seed)

@@ -13,6 +13,7 @@ from palm.testing import simulate
 from tests.support.cluster import cluster
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are only watched on Linux")
 def test_real_client_may_connect_and_send_while_a_simulated_server_runs():
     started, finished = posix.eventfd(0), posix.eventfd(0)

@@ -111,6 +111,7 @@ def test_a_generated_fault_spares_new_clients_and_the_last_replica() -> None:
         assert client.store("echo").list() == ["a", "b"]
 
 
+@pytest.mark.long
 @settings(max_examples=15)
 @given(fault_scripts(NAMES, most=6))
 def test_a_correct_server_survives_every_generated_script(script: tuple[Fault, ...]) -> None:

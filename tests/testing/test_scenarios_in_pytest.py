@@ -75,6 +75,7 @@ def test_each_seed_is_a_test_and_a_failed_one_replays_with_the_same_trace(folder
     assert again.returncode == 1 and trace in again.stdout
 
 
+@pytest.mark.long
 def test_a_broken_scenario_shows_its_verdict_and_is_shrunk(folder: Path) -> None:
     path = folder / "scenarios" / "counted.yaml"
     path.write_text(SCENARIO.replace("sometimes:", "never:"))
