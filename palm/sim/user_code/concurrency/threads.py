@@ -6,7 +6,6 @@ runs until it sleeps, waits or performs I/O.
 
 from __future__ import annotations
 
-import _threading_local
 import copy
 import queue
 import threading
@@ -20,6 +19,7 @@ from typing import Any
 from palm.errors import HarnessError
 from palm.sim.user_code.concurrency.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess
+from palm.sim.user_code.concurrency.thread_locals import Local
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
 from palm.sim.user_code.environment import thread as running
@@ -40,7 +40,7 @@ def install(patches: Patches) -> None:
     patches.wrap(threading.Thread, "is_alive", partial(_if_simulated, _SimThread.is_alive))
     patches.wrap(threading, "current_thread", _current_thread)
     patches.wrap(threading, "get_ident", _get_ident)
-    patches.replace(threading, "local", _threading_local.local)  # keyed by `current_thread()`
+    patches.replace(threading, "local", Local)
     patches.wrap(threading.Condition, "wait", _wait)
     patches.replace(threading, "RLock", lock_factory(threading.RLock, RLock))
     # Conditions create their locks with this. From Python 3.13 on it is not `Lock` itself.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _threading_local
+import _thread
 import gc
 import sys
 import threading
@@ -22,7 +22,7 @@ Contents = tuple[Any, ...]
 
 _OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "enum", "pathlib", "re", "io", "_io"}
 """The packages whose objects are immutable, belong to the test, or stand for something outside the process."""
-_OPAQUE_CLASSES = (type, ModuleType, threading.Thread, threading.local, _threading_local.local)
+_OPAQUE_CLASSES = (type, ModuleType, threading.Thread, _thread._local)
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
 
 

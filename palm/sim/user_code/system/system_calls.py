@@ -43,13 +43,19 @@ def install(patches: Patches) -> None:
     patches.simulate(uuid, "uuid1", _uuid1)
     patches.simulate(uuid, "uuid4", lambda environment: uuid.UUID(bytes=environment.entropy(16), version=4))
     patches.simulate(uuid, "getnode", lambda environment: environment.pid)
-    patches.simulate(threading, "get_native_id", lambda environment: environment.pid)
+    patches.simulate(threading, "get_native_id", _native_id)
     patches.wrap(os, "getpid", _getpid)
     patches.simulate(os, "getppid", lambda environment: 1)
     patches.simulate(os, "kill", _kill)
     patches.simulate(os, "_exit", lambda environment, status: environment.exit())
     patches.simulate(os, "abort", lambda environment: environment.exit())
     patches.simulate(os, "listdir", lambda environment, path=None: sorted(_real_listdir(path)))
+
+
+def _native_id(environment: Environment) -> int:
+    """Return the pid in the main thread, as Linux does, and in other threads a number above all pids."""
+    serial = 0 if environment.thread is None else environment.thread.ident or 0
+    return environment.pid + (serial << 22)
 
 
 def _draw(name: str, environment: Environment, *args: Any, **named: Any) -> Any:
