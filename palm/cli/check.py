@@ -19,7 +19,7 @@ from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
 from palm.errors import BadRequest, PalmError
 from palm.testing.checker import accepted
-from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.calls import ONE_INSTANCE, Call, Workload
 from palm.testing.explorer.plan import Plan
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def _check(args: argparse.Namespace) -> int:
 
     folder, program = Path.cwd(), program_of(args.target, ())
     before, calls = _parse_calls(args.before), _parse_calls(args.call)
-    plan = None if args.replay is None else Plan.parse(args.replay)
+    plan = None if args.replay is None else Plan.parse(args.replay.removeprefix(ONE_INSTANCE))
     if plan is not None and not calls:
         raise BadRequest("--replay needs the calls of the finding: copy its whole `replay:` line")
     if args.write_test and args.write_test.exists():
@@ -102,7 +102,10 @@ def _check(args: argparse.Namespace) -> int:
             trials = Trials(subject, guard, args.budget, args.max_runs)
             with _progress_bar(trials, terminal):
                 checker = Checker(trials, accepted_ids)
-                report = checker.check(before, calls) if plan is None else checker.replay(Workload(before, calls), plan)
+                if plan is None:
+                    report = checker.check(before, calls)
+                else:
+                    report = checker.replay(Workload(before, calls, args.replay.startswith(ONE_INSTANCE)), plan)
 
     for refusal in refused_at_import:
         print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")

@@ -14,6 +14,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from palm.sim.timeline.page import failure_page
+from palm.testing.checker.calls import ONE_INSTANCE
 from palm.testing.checker.checker import Finding, Report
 
 MAX_SHOWN_FACTS = 6
@@ -57,10 +58,14 @@ class Presentation:
             lines += [_title(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""]
         for function, reason in report.not_checked.items():
             lines.append(f"not checked: {function}: {reason}")
-            if function in report.examples:
+            if function in report.unreached:
+                command = self._example_command(function)
+                lines.append(f"  Add data with --setup, or fill in arguments that reach it: {command}")
+            elif function in report.examples:
                 lines.append(f"  Fill in arguments that work: {self._example_command(function)}")
-            if function in report.unreached_ids:
-                lines.append(f"  If that code need not be checked, add: --accept {report.unreached_ids[function]}")
+            for id, line in report.unreached.get(function, {}).items():
+                lines.append(f"  {line.file}:{line.line}: {line.text}")
+                lines.append(f"    If this code need not be checked, add: --accept {id}")
         if report.checked and not report.errors:
             lines.append(_BOUND)
         counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
@@ -149,7 +154,8 @@ class Presentation:
 
     def _as_json(self, finding: Finding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
-        before, calls = ([{"function": one.function, "payload": one.payload} for one in of] for of in finding.workload)
+        groups = finding.workload.before, finding.workload.calls
+        before, calls = ([{"function": one.function, "payload": one.payload} for one in group] for group in groups)
         sources = {step.source for execution in involved for step in execution.effects if step.source}
         if race := finding.explanation.race:
             sources.update(race.lines_apart() or ())
@@ -168,9 +174,10 @@ class Presentation:
 
     def _replay_arguments(self, finding: Finding) -> list[str]:
         arguments = list(self._arguments)
-        for option, calls in zip(("--before", "--call"), finding.workload, strict=True):
+        for option, calls in (("--before", finding.workload.before), ("--call", finding.workload.calls)):
             arguments += [word for call in calls for word in (option, *call)]
-        return [*arguments, "--replay", str(finding.plan), *([] if finding.verdict.is_error else ["--strict"])]
+        token = ONE_INSTANCE * finding.workload.shares_instance + str(finding.plan)
+        return [*arguments, "--replay", token, *([] if finding.verdict.is_error else ["--strict"])]
 
     def _replay_command(self, finding: Finding) -> str:
         return shlex.join(["palm", "check", *self._replay_arguments(finding)])
@@ -183,8 +190,8 @@ def _title(finding: Finding) -> str:
 
 
 def _calls(finding: Finding) -> list[str]:
-    before, calls = finding.workload
-    label = "call" if len(calls) == 1 else "concurrent call"
+    before, calls, shares_instance = finding.workload
+    label = "call" if len(calls) == 1 else "concurrent call" + " on one instance" * shares_instance
     return [*(f"before: {call}" for call in before), *(f"{label}: {call}" for call in calls)]
 
 

@@ -92,10 +92,16 @@ def test_task_that_nobody_runs_is_not_checked(check_code):
     assert done.returncode == 2 and "its task mailer.send did not run" in done.stdout, done.stdout + done.stderr
 
 
-def test_race_in_a_value_that_is_masked_is_not_checked(check_code):
-    body = "count, _ = pickle.loads(self.store.get('n') or pickle.dumps((0, 0)))\n"
-    body += "self.store.put('n', pickle.dumps((count + 1, time.time())))"
-    done = check_code(server(body, "import pickle, time"), *RACE, "--max-runs=5")
+@pytest.mark.parametrize(
+    ("codec", "value"),
+    [
+        ("marshal", "codec.dumps([count + 1, time.time()])"),
+        pytest.param("json", "b'[%f, 0]' % (count + 1 + time.time() % 1000 / 1000)", marks=pytest.mark.long),
+    ],
+)
+def test_race_in_a_value_that_is_masked_is_not_checked(check_code, codec, value):
+    body = f"count, _ = codec.loads(self.store.get('n') or codec.dumps([0, 0]))\nself.store.put('n', {value})"
+    done = check_code(server(body, f"import time, {codec} as codec"), *RACE, "--max-runs=5")
     assert done.returncode == 2 and "whose value differs in every run" in done.stdout, done.stdout + done.stderr
 
 

@@ -16,7 +16,13 @@ from tests.check import rewrites
 from tests.check.rewrites import DECLINING, PLACES
 
 LIBRARY = """
-import sqlite3
+import os, sqlite3, sys
+
+IS_WINDOWS, IS_READY = sys.platform == "win32", False
+
+def prepare():
+    global IS_READY
+    IS_READY = True
 
 class Limiter:
     def __init__(self, is_sliding=False):
@@ -77,6 +83,14 @@ def test_write_is_reported_until_a_call_reaches_it(load, tmp_path, name, place):
         ("limiter.hit(key)", f"if self.is_sliding: {WRITE}", False),
         ("limiter.hit(key)", f"if not self.is_sliding: return\n        {WRITE}", False),
         ("limiter.hit(key)", "if key == 'b': self.recent.update(b=1); self.recent[key] = 1", False),
+        ("limiter.hit(key)", f"if os.name == 'nt' or sys.platform.startswith('win') or IS_WINDOWS: {WRITE}", False),
+        ("limiter.hit(key)", f"if isinstance(self.handle, sqlite3.Cursor): {WRITE}", False),
+        ("limiter.hit(key)", "if key == 'b': os.makedirs(key, exist_ok=True)", False),
+        ("limiter.hit(key)", "if key == 'b': os.makedirs(key)", True),
+        ("limiter.hit(key)", f"if IS_READY: {WRITE}", True),
+        ("limiter.hit(key)", f"if os.environ.get(key): {WRITE}", True),
+        ("limiter.hit(key)", f"IS_WINDOWS = key == 'b'\n        if IS_WINDOWS: {WRITE}", True),
+        ("limiter.hit(key)", f"if isinstance(self.hits, float): {WRITE}; self.hits = 0.5", True),
         ("limiter.hit(key)", f"if key == 'b': {WRITE}", True),
         ("limiter.hit(key)", f"if refresh or key == 'b': {WRITE}", True),
         ("limiter.hit(key)", "if key == 'b': self.save()\n    def save(self): return super().save()", True),
@@ -92,6 +106,18 @@ def test_write_is_reported_until_a_call_reaches_it(load, tmp_path, name, place):
 def test_branch_of_a_library_matters_unless_a_constant_switches_it_off(load, tmp_path, call, body, is_reported):
     (tmp_path / "site-packages/moved.py").write_text(LIBRARY.format(body))
     (tmp_path / "server.py").write_text(SERVER.format(call))
+    assert bool(unreached_by(load().handle, "a")) == is_reported
+
+
+@pytest.mark.parametrize(("value", "is_reported"), [(False, False), (True, True), ([], True)])
+def test_branch_of_a_library_matters_unless_a_django_setting_switches_it_off(
+    load, tmp_path, monkeypatch, value, is_reported
+):
+    settings = SimpleNamespace(configured=True, AUDIT=value)
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+    library = LIBRARY.format(f"if settings.AUDIT and key == 'b': {WRITE}")
+    (tmp_path / "site-packages/moved.py").write_text(f"from django.conf import settings\n{library}")
+    (tmp_path / "server.py").write_text(SERVER.format("limiter.hit(key)"))
     assert bool(unreached_by(load().handle, "a")) == is_reported
 
 

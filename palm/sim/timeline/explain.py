@@ -188,7 +188,7 @@ def _describe_race(race: Race) -> Fact:
         steps = f"read at {read} and wrote at {write}, both through {cite(race.read)}"
         rival = apart[1] if apart[1] in race.rival.stack else rival
     place = f" at {location(rival)}" if rival else ""
-    text = f"{_describe_call(race.call)} {steps}. In between, {_describe_call(race.other)} did "
+    text = f"{describe_call(race.call)} {steps}. In between, {describe_call(race.other)} did "
     return f"{text}`{race.rival.description}`{place}.", (race.call, race.other)
 
 
@@ -200,7 +200,7 @@ def _interleavings(executions: list[Execution]) -> Iterator[Fact]:
                 is_neighbour = other is not call and other.instance == call.instance and other.steps
                 if is_neighbour and call.steps[0].index < other.steps[0].index < resumed.done_index:
                     yield (
-                        f"`{other.payload}` started while {_describe_call(call)} was waiting at {cite(resumed)}.",
+                        f"`{other.payload}` started while {describe_call(call)} was waiting at {cite(resumed)}.",
                         (call, other),
                     )
 
@@ -210,7 +210,7 @@ def _lock_waits(steps: list[Step], faults: list[Step]) -> Iterator[Fact]:
     centre = faults[0].index if faults else len(steps)
     nearest = sorted((step for step in steps if step.waited_for), key=lambda step: abs(step.index - centre))
     for step in sorted(nearest[:MAX_LISTED_WAITS], key=lambda step: step.index):
-        waiter = f"`{step.instance}`" if step.execution is None else _describe_call(step.execution)
+        waiter = f"`{step.instance}`" if step.execution is None else describe_call(step.execution)
         place = f" at {location(step.source)}" if step.source else ""
         text = f"{waiter} waited in `{step.description}`{place} for {', and for '.join(step.waited_for[:3])}."
         if step.outcome.startswith("error: "):
@@ -283,13 +283,13 @@ def _failures(executions: list[Execution]) -> Iterator[Fact]:
     for call in executions:
         if call.outcome == "raised":
             yield (
-                f"{_describe_call(call)} raised `{call.result}` at {location(call.line) or 'an unknown line'}.",
+                f"{describe_call(call)} raised `{call.result}` at {location(call.line) or 'an unknown line'}.",
                 (call,),
             )
     for call in executions:
         if not call.outcome and call.steps:
             yield (
-                f"{_describe_call(call)} was still running at the end. Its last step was {cite(call.steps[-1])}.",
+                f"{describe_call(call)} was still running at the end. Its last step was {cite(call.steps[-1])}.",
                 (call,),
             )
 
@@ -336,7 +336,7 @@ def _server(execution: Execution) -> str:
     return execution.instance.partition("[")[0]
 
 
-def _describe_call(execution: Execution) -> str:
+def describe_call(execution: Execution) -> str:
     return f"`{execution.payload}` on `{execution.instance}`"
 
 

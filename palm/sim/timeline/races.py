@@ -41,9 +41,11 @@ def likeliest_race(executions: Sequence[Execution]) -> Race | None:
         call: [step for step in call.effects[:MAX_COMPARED_EFFECTS] if step.is_done and step.outcome != STORE_NOT_READY]
         for call in executions
     }
-    # BEGIN and COMMIT count as writes, but have no data of their own.
+    # BEGIN, COMMIT and an aborted transaction of Redis count as writes, but have no data of their own.
     writes = {
-        call: [step for step in steps if step.writes and (targets(step) or not step.statements)]
+        call: [
+            step for step in steps if step.writes and (targets(step) or not (step.statements or step.kind == "redis"))
+        ]
         for call, steps in effects.items()
     }
 

@@ -1,4 +1,4 @@
-"""Works out which data a step reads or writes: a key, a URL, or rows of an SQL table.
+"""Works out which data a step reads or writes: a key, a URL, a file, or rows of an SQL table.
 
 The result only selects the steps that a report names, so SQL is matched with patterns and is not parsed.
 """
@@ -21,6 +21,8 @@ _WRITTEN_TABLE = re.compile(
 )
 _EQUALITY = re.compile(rf"{_NAME}\s*=\s*{_VALUE}")
 _WHERE, _OR = (re.compile(rf"\b{keyword}\b", re.IGNORECASE) for keyword in ("WHERE", "OR"))
+_FILE_DETAIL = re.compile(r"""^\w+ | \([\w+]+\)$| b['"].*""")
+"""The operation before a file's name, and the mode or the data after it."""
 _PLACEHOLDER = re.compile(r"'[^']*'|(\?(?!\d))|[$?](\d+)|(?<!:)[:@](\w+)")
 
 
@@ -28,7 +30,7 @@ class Target(NamedTuple):
     """The data that a request or statement touches.
 
     Attributes:
-        name: The key, URL or table.
+        name: The key, URL, file or table.
         conditions: The values that a statement's WHERE clause requires of columns.
         inserted: The values of an INSERT, whose columns need not be named.
     """
@@ -55,8 +57,12 @@ def key_of(step: Step) -> str | None:
 
 def targets_of(step: Step) -> list[Target]:
     """Return the data that a finished step wrote or, if it is not a write, read."""
+    if step.kind == "redis":
+        return [Target(step.kind, key) for key in _redis_keys(step)]
     if key := key_of(step):
         return [Target(step.kind, key)]
+    if step.kind == "file":
+        return [Target(step.kind, name) for name in _FILE_DETAIL.sub("", step.description).split(" to ")]
     found = []
     for sql, parameters in step.statements:
         text = _with_values(sql, parameters)
@@ -70,6 +76,19 @@ def targets_of(step: Step) -> list[Target]:
             target = Target(step.kind, table.lower())
             found.append(target._replace(inserted=values) if is_insert else target._replace(conditions=conditions))
     return found
+
+
+def _redis_keys(step: Step) -> list[str]:
+    """Return the first key of each command in a request, and all keys of a script. An aborted transaction has none."""
+    if step.description.endswith("; EXEC") and step.outcome == "nil":
+        return []
+    keys = []
+    for name, *arguments in filter(None, map(str.split, step.description.split("; "))):
+        if name.upper() == "EVALSHA" and arguments[1:] and arguments[1].isdecimal():
+            keys += arguments[2 : 2 + int(arguments[1])]
+        else:
+            keys += arguments[:1]
+    return keys
 
 
 def _with_values(sql: str, parameters: Any) -> str:

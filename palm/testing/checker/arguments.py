@@ -161,15 +161,32 @@ def with_any(call: Call, known: Sequence[Known]) -> list[Call]:
 
 def variants(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[Call]:
     """Yield calls that differ from `call` in one argument, and then one that swaps two arguments."""
-    varied = varied_leaves(call)
-    for path, leaf in varied:
-        others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
-        changed = [call.replaced(path, value) for value in (*others[:1], *_neighbours(leaf))]
-        yield from islice(filter(is_valid, changed), 1)
+    yield from (call.replaced(path, value) for path, value in _other_values(call, known, is_valid))
     for (path, leaf), (other_path, other) in combinations(leaves(call.payload), 2):
         if type(leaf) is type(other) and leaf != other:
             yield from filter(is_valid, [call.replaced(path, other).replaced(other_path, leaf)])
             return
+
+
+def all_varied(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> list[Call]:
+    """Return a call that differs from `call` in every argument, if it has several."""
+    changes = list(_other_values(call, known, is_valid))
+    for path, value in changes:
+        call = call.replaced(path, value)
+    return [call] if len(changes) > 1 and is_valid(call) else []
+
+
+def with_zero(call: Call) -> list[Call]:
+    """Return calls with 0 for one of the numbers, which often has a branch of its own."""
+    return [call.replaced(path, 0) for path, leaf in varied_leaves(call) if not isinstance(leaf, str)]
+
+
+def _other_values(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[tuple[Path, Any]]:
+    flags = [(path, leaf) for path, leaf in leaves(call.payload) if type(leaf) is bool]
+    for path, leaf in (*varied_leaves(call), *flags[:MAX_VARIED]):
+        others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
+        valid = ((path, value) for value in (*others[:1], *_neighbours(leaf)) if is_valid(call.replaced(path, value)))
+        yield from islice(valid, 1)
 
 
 def varied_leaves(call: Call) -> list[tuple[Path, Any]]:
@@ -188,6 +205,8 @@ def nth_after(value: Any, distance: int) -> Any:
 
 def _neighbours(value: Any) -> list[Any]:
     """Return other values of the same form, of which a range or a pattern is likely to allow one."""
+    if isinstance(value, bool):
+        return [not value]
     if isinstance(value, str):
         return [nth_after(value, 1), value[:-1] + nth_after(value[-1:], 1)]
     return [value + 1, value - 1, value * 2, *([value * 1.01] if isinstance(value, float) else [])]

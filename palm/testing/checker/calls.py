@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import io
 import json
+import pickletools
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
 
 REFERENCE = "$result"
+ONE_INSTANCE = "one-instance/"
+"""The start of the replay token of calls that share an instance."""
+
+_PICKLE = re.compile(rb".{0,16}?(?=\x80[\x02-\x05])", re.DOTALL)
+"""The bytes before a pickle, in which caches keep an expiry time."""
 
 Path = tuple[str | int, ...]
 """The keys and indexes that lead to a part of a JSON value."""
@@ -57,10 +65,14 @@ class Call(NamedTuple):
 
 
 class Workload(NamedTuple):
-    """The calls in `before` run one at a time to create state. Then those in `calls` run concurrently."""
+    """The calls in `before` run one at a time to create state. Then those in `calls` run concurrently.
+
+    Each of `calls` has an instance of its own, unless `shares_instance` makes them share one, and its memory.
+    """
 
     before: tuple[Call, ...]
     calls: tuple[Call, ...]
+    shares_instance: bool = False
 
     @property
     def functions(self) -> tuple[str, ...]:
@@ -77,9 +89,24 @@ def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 
 def parse(data: bytes | str) -> Any:
-    """Return the value of JSON, and any other data as text."""
+    """Return the value of JSON, the parts of a pickle, and any other data as text."""
+    if isinstance(data, bytes) and (parts := _parts_of_pickle(data)):
+        return parts
     text = data if isinstance(data, str) else data.decode(errors="backslashreplace")
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
         return text
+
+
+def _parts_of_pickle(data: bytes) -> list[Any]:
+    """List the values in a pickle without loading it, so that a time among them can be masked alone."""
+    if (header := _PICKLE.match(data)) is None:
+        return []
+    stream = io.BytesIO(data[header.end() :])
+    try:
+        operations = [one for one in pickletools.genops(stream) if one[0].name not in ("FRAME", "MEMOIZE")]
+    except ValueError:
+        return []
+    values = [operation.name if value is None else value for operation, value, _ in operations]
+    return [parse(part) if isinstance(part, bytes) else part for part in (header[0].hex(), *values, stream.read())]

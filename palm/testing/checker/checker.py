@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from heapq import heappop, heappush
+from itertools import islice
 from typing import NamedTuple
 
 from palm.errors import BadRequest
@@ -18,6 +19,7 @@ from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict
+from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.state import RESULT
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads import Ranked, Workloads
@@ -60,7 +62,7 @@ class Report:
         accepted_errors: The ids of the errors that occurred, but that the user has accepted.
         not_checked: The reason for each function that is not in `checked`.
         examples: For each function that needs other arguments, a call for the user to complete.
-        unreached_ids: For each function with unreached code, the id with which the user can accept that.
+        unreached: For each function with unreached code, those lines, by the id with which the user can accept them.
         is_complete: Whether every planned run fitted into the budget.
     """
 
@@ -70,7 +72,7 @@ class Report:
     checked: list[str] = field(default_factory=list)
     not_checked: dict[str, str] = field(default_factory=dict)
     examples: dict[str, Call] = field(default_factory=dict)
-    unreached_ids: dict[str, str] = field(default_factory=dict)
+    unreached: dict[str, dict[str, SourceLine]] = field(default_factory=dict)
     runs: int = 0
     is_complete: bool = False
 
@@ -138,7 +140,7 @@ class Checker:
 
     def report(self, functions: Iterable[str]) -> Report:
         """Return the findings so far, and what the runs so far show about the functions."""
-        report = replace(self._found, checked=[], not_checked={}, examples={}, unreached_ids={}, runs=self._trials.runs)
+        report = replace(self._found, checked=[], not_checked={}, examples={}, unreached={}, runs=self._trials.runs)
         for function in functions:
             callers = self._callers_of(function)
             if any(not callers.isdisjoint(error.workload.functions) for error in report.errors):
@@ -152,7 +154,7 @@ class Checker:
                 if needs_example:
                     report.examples[function] = self._example_of(function)
                 if report.not_checked[function].startswith("no call reached"):
-                    report.unreached_ids[function] = next(iter(self._unreached_lines(function)))
+                    report.unreached[function] = self._unreached_lines(function)
         return report
 
     def _callers_of(self, function: str) -> set[str]:
@@ -210,9 +212,9 @@ class Checker:
 
     def _plan(self, items: Iterable[Ranked]) -> None:
         self._needs_tracing.clear()
-        for item in sorted(items, key=lambda item: item.rank):
-            if item[1:] not in self._planned:
-                self._planned.add(item[1:])
+        for item in sorted(items, key=lambda item: (item.is_optional, item.rank)):
+            if (item.workload, item.has_faults) not in self._planned:
+                self._planned.add((item.workload, item.has_faults))
                 self._unfinished.update([item] if item.is_required else [])
                 heappush(
                     self._queue, _Turn(not item.is_required, item.rank, len(self._planned), item, self._explore(item))
@@ -285,6 +287,8 @@ class Checker:
         run, reference = verdict.trial.run, self._oracles[workload].reference
         describe_faults(run.injected, reference)
         explanation = explain(run.timeline, reference, is_only_delayed=plan.is_only_delayed)
+        if verdict.is_error and explanation.race is None and len(workload.calls) > 1:
+            explanation.summary.extend(islice(describe_overlaps(verdict.trial.executions), 1))
         if verdict.is_error:
             errors = self._found.errors
             self._failed.append(finding := Finding(verdict, workload, plan, explanation, verdict.id))

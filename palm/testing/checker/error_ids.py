@@ -16,7 +16,8 @@ from palm.testing.checker.state import RESULT
 
 def error_id(server: str, workload: Workload, kind: str, difference: Difference, cause: str) -> str:
     """Return an id such as `shop.pay+status:race:5be1c2d7`. `cause` tells hangs and exceptions apart."""
-    arguments = {leaf for calls in workload for call in calls for _, leaf in leaves(call.payload) if type(leaf) is str}
+    calls = (*workload.before, *workload.calls)
+    arguments = {leaf for call in calls for _, leaf in leaves(call.payload) if type(leaf) is str}
     symptoms = set()
     for symptom, value in _symptoms(difference):
         for argument in sorted(filter(None, arguments), key=lambda text: (-len(text), text)):

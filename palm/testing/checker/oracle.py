@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import permutations
+from itertools import pairwise, permutations
 
-from palm.sim.timeline.model import RETURN, Execution
+from palm.sim.timeline.model import RETURN, START, Execution
 from palm.sim.timeline.races import likeliest_race
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.calls import Call, Workload
@@ -19,8 +19,9 @@ from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
-from palm.testing.explorer.injector import Hang
+from palm.testing.explorer.injector import MILLISECONDS, Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
+from palm.testing.explorer.search import longest_function_ns
 
 RACE, LOST, EXCEPTION, HANG, REPEATED = "race", "lost effect", "new exception", "hang", "repeated effect"
 STALE = "stale connection"
@@ -29,9 +30,11 @@ CONFIRMING_STARTS_S = {2: 353, 3: 787, 4: 1_499}
 """The further seeds with which the serial orders run before an error is reported, to reveal rarer random values, and
 the times at which those runs begin. A fault can delay a call by minutes, so this reveals its time in any encoding.
 """
+SPREAD_GAP_MS = 50
 MAX_ID_SOURCES = 6
 """How many counters of a workload are studied. Each takes a run."""
 _WRITTEN = re.compile(r"|OK|True|BEGIN|COMMIT|[1-9]\d* rows?.*|(INSERT 0|UPDATE|DELETE) [1-9]\d*")
+_BY_POSITION = re.compile(r"(?i)(?:^|; )(?:LSET|LINSERT) (\S+)")
 _MESSAGE_KINDS = ("mail", "http", "redis")
 _UNDECIDED = ("FateUnknown", "DeadLettered")
 """The errors with which PALM tells the caller that a call may or may not have happened."""
@@ -65,7 +68,7 @@ class Oracle:
         """`accepted` has the ids of the errors whose outcomes count as serial ones."""
         self._trials, self._workload, self._accepted = trials, workload, accepted
         self._orders = list(dict.fromkeys(permutations(workload.calls)))
-        instances = max(2, len(workload.calls))  # an instance may run only one call at a time
+        instances = 1 if workload.shares_instance else max(2, len(workload.calls))
         self._in_order = Script(is_serial=True, instances=instances)
         # A replay has no other runs from which to learn what the functions do.
         is_first = not all(trials.evidence[function].executed for function in workload.functions)
@@ -79,6 +82,7 @@ class Oracle:
         self._twins: list[tuple[list[Fact], list[Fact]]] = []
         self._ids = GeneratedIds()
         self._is_confirmed = False
+        self._spread_seeds: set[int] = set()
         self._unstudied = sources_in((step for one in self._plain for step in one.effects), self._plain[0].redis_urls)
         executions = [execution for trial in self._plain for execution in trial.executions]
         self._writes: dict[str, set[Hashable]] = defaultdict(set)
@@ -126,6 +130,7 @@ class Oracle:
         patient = self._trials.run(self._workload, trial.run.plan, script)
         if _is_error(self._judge(patient, has_fault)):
             self._confirm_masks()
+            self._add_spread_orders(trial)
         verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
         if not _is_error(verdict):
             return verdict
@@ -156,7 +161,8 @@ class Oracle:
         """Describe a race on a value that is masked as a whole, so that a lost update would not show."""
         hidden = {fact.place: fact for fact in trial.state if self._masks.hides(fact)}
         race = likeliest_race(trial.executions) if hidden else None
-        for target in targets_of(race.write) if race else ():
+        has_read_value = race is not None and not race.read.description.startswith(("stat ", "access "))
+        for target in targets_of(race.write) if race and has_read_value else ():
             if target.name in hidden:
                 return f"two calls raced on {hidden[target.name].target}, whose value differs in every run"
         return ""
@@ -178,6 +184,32 @@ class Oracle:
         if actual in serial:
             return None
         return Verdict(REPEATED, trial, Difference(serial[0] - actual, actual - serial[0]))
+
+    def _misordered(self, trial: Trial) -> Verdict | None:
+        """Return an error if a list that calls change by position has its items in no serial order."""
+        steps = [step for one in self._plain for step in one.effects if step.kind == "redis"]
+        for key in sorted({key for step in steps for key in _BY_POSITION.findall(step.description)}):
+            actual, *serial = (self._list_at(key, one) for one in (trial, *self._serial))
+            if actual not in serial:
+                return Verdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
+        return None
+
+    def _list_at(self, key: str, trial: Trial) -> Fact:
+        items = [item for fact in trial.state if fact[:2] == ("redis", key) for item in self._outcome([fact]).facts]
+        fields = [(f"{n}.{name}".rstrip("."), text) for n, item in enumerate(items) for name, text in item.fields]
+        return Fact("redis", key, tuple(fields))
+
+    def _without_leftovers(self, trial: Trial) -> list[Fact]:
+        """Return the facts without the temporary files, which a crash may always leave behind.
+
+        Their names can be random, so they are recognized by the code that opens them: its files outlast no serial run.
+        """
+        opened = [(place, name, one) for one in self._plain for place, name in _opened_files(one)]
+        lasting = {place for place, name, one in opened if name in one.files}
+        temporary = {place for place, _, _ in opened} - lasting
+        names = {name for place, name in _opened_files(trial) if place in temporary}
+        names -= {name for one in self._plain for name in one.files}
+        return [fact for fact in trial.facts if fact.kind != "file" or fact.place not in names]
 
     def _run_serially(self, calls: Sequence[Call], plan: Plan, script: Script) -> Trial:
         trial = self._trials.run(self._workload._replace(calls=tuple(calls)), plan, script)
@@ -207,6 +239,26 @@ class Oracle:
             for seed, start_s in CONFIRMING_STARTS_S.items():
                 self._learn_masks(seed, replace(self._in_order, start_s=start_s))
 
+    def _add_spread_orders(self, trial: Trial) -> None:
+        """Run the calls one at a time on the instances that they had in `trial`, whose memory may differ.
+
+        The calls are sent at once, so that they are routed alike, and all but one start late.
+        """
+        seed, count = trial.run.plan.seed, len(self._workload.calls)
+        steps = [step for one in trial.executions[:count] for step in one.steps if step.kind == START]
+        is_spread = len({step.instance for step in steps}) > 1
+        if not is_spread or seed in self._spread_seeds or any(map(_has_background_work, self._plain)):
+            return
+        self._spread_seeds.add(seed)
+        gap_ms = SPREAD_GAP_MS + 2 * longest_function_ns(self._plain[0].run) // MILLISECONDS
+        for _, *later in permutations(steps):
+            delays = (Point("delay", "before", START, step.number, turn * gap_ms) for turn, step in enumerate(later, 1))
+            points = tuple(sorted(delays, key=lambda point: point.number))
+            spread = self._trials.run(self._workload, Plan(seed, points), self._concurrent)
+            if spread.run.error is None and not spread.problem and _is_one_at_a_time(spread):
+                self._serial.append(spread)
+        self._apply_masks()
+
     def _is_serializable(self, trial: Trial) -> bool:
         facts = self._outcome(trial.facts).facts
         return any(facts == outcome.facts for outcome in self._outcomes)
@@ -220,18 +272,18 @@ class Oracle:
             return Verdict(HANG, trial, Difference(Counter(), Counter()), str(trial.run.error))
         if trial.problem:
             raise Uncheckable(trial.problem)
-        outcome = self._outcome(trial.facts)
+        outcome = self._outcome(self._without_leftovers(trial) if has_fault else trial.facts)
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
         if trial.exit and not has_fault:  # after a fault, a server may exit in order to be restarted
             return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
         if not gap.size and nearest.links == outcome.links:
-            return self._skipped_ids(trial)
+            return self._misordered(trial) or self._skipped_ids(trial)
         if self._has_reported_fault(trial, gap):
             return None
         if not gap.size:
             gap = self._difference(outcome.numbered, nearest.numbered)
-        elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(gap, nearest):
+        elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(trial, gap, nearest):
             return Verdict(REPEATED, trial, gap)
         if has_fault and (repeated := self._repetition(trial, outcome)) is not None:
             return Verdict(REPEATED, trial, repeated if repeated.size else gap)
@@ -305,9 +357,21 @@ def _has_background_work(trial: Trial) -> bool:
     return any(map(is_task, trial.executions)) or any(step.is_in_background for step in steps)
 
 
+def _is_one_at_a_time(trial: Trial) -> bool:
+    """Whether each function has ended before the next took any step beyond its start."""
+    spans = sorted((one.steps[1].index, one.steps[-1].index) for one in trial.executions if one.steps[1:])
+    return all(end < start for (_, end), (start, _) in pairwise(spans))
+
+
 def _sure_writes(execution: Execution) -> set[Hashable]:
     """Return the places at which an execution has written, leaving out those where a condition may have failed."""
     return {own_lines(step) for step in execution.effects if step.kind != "http" and _WRITTEN.fullmatch(step.outcome)}
+
+
+def _opened_files(trial: Trial) -> list[tuple[Hashable, str]]:
+    """Return the place in the code and the name of each file that was opened for writing."""
+    steps = [step for step in trial.effects if step.kind == "file" and step.description.startswith("open ")]
+    return [(own_lines(step), target.name) for step in steps for target in targets_of(step)]
 
 
 def _state(facts: Iterable[Fact]) -> list[Fact]:
@@ -318,11 +382,14 @@ def _places(facts: Iterable[Fact]) -> set[tuple[str, str]]:
     return {fact[:2] for fact in _state(facts)}
 
 
-def _is_only_sent_twice(gap: Difference, serial: Outcome) -> bool:
+def _is_only_sent_twice(trial: Trial, gap: Difference, serial: Outcome) -> bool:
     """Whether mail, requests or queue items were sent twice, with no other difference. Equal calls that overlap can
-    cause this in any server that delivers at least once, whereas a transaction can prevent a second row.
+    cause this in any server that delivers at least once, whereas a transaction can prevent a second row, or a second
+    item if the function keeps all its data in Redis.
     """
-    return not gap.missing and all(fact in serial.facts and fact.kind in _MESSAGE_KINDS for fact in gap.extra)
+    is_only_redis = all(step.kind == "redis" for step in trial.effects)
+    is_message = not is_only_redis and all(fact in serial.facts and fact.kind in _MESSAGE_KINDS for fact in gap.extra)
+    return is_message and not gap.missing
 
 
 def _has_failed_task(gap: Difference) -> bool:

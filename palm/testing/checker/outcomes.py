@@ -18,6 +18,8 @@ _TIME = re.compile(
 )
 _WORD = re.compile(r"[\w-]{6,}(?:/\d+/\d+)?")
 """A word that is long enough to be an id, or a message's id. Shorter random values mask their whole field."""
+_FRACTION = re.compile(r"-?\d+(\.\d+|(\.\d+)?e[+-]\d+)")
+"""A measurement such as a duration. Its digits are no id, because their number varies too."""
 
 
 class Outcome(NamedTuple):
@@ -69,7 +71,7 @@ class Masks:
         uses: dict[str, list[Hashable]] = defaultdict(list)
         for masked, fact in pairs:
             for name, text in () if fact.expires else (("", fact.place), *fact.fields):
-                for word in filter(self._is_id, _WORD.findall(_TIME.sub("", text))):
+                for word in filter(self._is_id, _words_in(text)):
                     if (masked.target, name) not in self._fields:
                         uses[word].append((masked, _WORD.sub("", name)))
         numbers: dict[str, int] = {}
@@ -80,8 +82,10 @@ class Masks:
         )
 
     def hides(self, fact: Fact) -> bool:
-        """Whether a whole value is masked, although it may hold more than the part that varies."""
-        whole = [name for name, text in fact.fields if not name or "\\x" in text or "\\u00" in text]
+        """Whether a masked value may hold more than the part that varies, as a count that decays with time does."""
+        whole = [
+            name for name, text in fact.fields if not name or "\\x" in text or "\\u00" in text or _is_fraction(text)
+        ]
         return fact.target in self._targets or any((fact.target, name) in self._fields for name in whole)
 
     def _applied(self, twins: Collection[tuple[list[Fact], list[Fact]]]) -> list[tuple[Counter[Fact], Counter[Fact]]]:
@@ -97,7 +101,7 @@ class Masks:
             return "<id>" if numbers is None else f"<id{numbers.setdefault(match[0], len(numbers) + 1)}>"
 
         def mask(text: str) -> str:
-            return _WORD.sub(placeholder, _TIME.sub("<time>", text))
+            return text if _is_fraction(text) else _WORD.sub(placeholder, _TIME.sub("<time>", text))
 
         fact = fact._replace(place=mask(fact.place))
         fields = (
@@ -121,7 +125,15 @@ def difference(
 
 def _words(facts: list[Fact]) -> set[str]:
     texts = (text for fact in facts for field in (("", fact.place), *fact.fields) for text in field)
-    return {word for text in texts for word in _WORD.findall(_TIME.sub(" ", text))}
+    return {word for text in texts for word in _words_in(text)}
+
+
+def _words_in(text: str) -> list[str]:
+    return [] if _is_fraction(text) else _WORD.findall(_TIME.sub(" ", text))
+
+
+def _is_fraction(text: str) -> bool:
+    return bool(_FRACTION.fullmatch(text)) and not _TIME.fullmatch(text)
 
 
 def _shape(word: str) -> int:

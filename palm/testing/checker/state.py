@@ -111,14 +111,23 @@ def file_paths(sim: Simulation) -> list[Path]:
     ]
 
 
+def file_name(path: Path) -> str:
+    return name_in_run_folder(str(path)) or str(path)
+
+
 def _files(sim: Simulation) -> Iterator[Fact]:
     for path in file_paths(sim):
         content = path.read_bytes()
         if content.startswith(_SQLITE_HEADER):
             yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
         else:
-            name = name_in_run_folder(str(path)) or str(path)
-            yield from (Fact.of("file", name, parse(line)) for line in content.splitlines())
+            # In binary data, a time or a random number may happen to contain a line break.
+            lines = content.splitlines() if _is_text(content) else [content]
+            yield from (Fact.of("file", file_name(path), parse(line)) for line in lines)
+
+
+def _is_text(content: bytes) -> bool:
+    return b"\0" not in content and content.decode(errors="ignore").encode() == content
 
 
 def _sqlite(path: Path, statements: list[str]) -> Iterator[Fact]:
@@ -129,7 +138,9 @@ def _sqlite(path: Path, statements: list[str]) -> Iterator[Fact]:
             columns = [column[0] for column in rows.description]
             key = row_id_of(database, table)
             generated = {key: "<id>"} if key and _omits(statements, table, key) else {}
-            yield from (Fact.of("table", table, dict(zip(columns, row, strict=True)) | generated) for row in rows)
+            for row in rows:
+                values = [parse(value) if isinstance(value, bytes) else value for value in row]
+                yield Fact.of("table", table, dict(zip(columns, values, strict=True)) | generated)
 
 
 def _omits(statements: list[str], table: str, column: str) -> bool:

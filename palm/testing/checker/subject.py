@@ -8,7 +8,7 @@ from palm.core.kinds import kind_of
 from palm.errors import BadRequest, did_you_mean
 from palm.payloads.codecs import is_json
 from palm.runtime.user_code.declarations.functions import default_function_names
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.options import is_async_def, options_of
 from palm.runtime.user_code.declarations.signatures import signature_of
 from palm.testing.checker.calls import Call
 from palm.testing.simulate import Simulation
@@ -44,6 +44,12 @@ class Subject:
         """Whether a task, named by its route or its Django name, is one of the functions."""
         owner, _, function = name.rpartition(".")
         return owner in (self.name, self.server.__module__) and function in self.signatures
+
+    def overlaps_calls(self, function: str) -> bool:
+        """Whether one process can run other calls during a call of the function."""
+        receiver = self.signatures[function].receiver
+        options = options_of(receiver)
+        return not options.process and (is_async_def(receiver) or (options.concurrency or 1) > 1)
 
     def takes_json(self, function: str) -> bool:
         signature = self.signatures[function]

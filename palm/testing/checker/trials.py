@@ -11,7 +11,6 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -34,7 +33,7 @@ from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.library_state import LibraryState
 from palm.testing.checker.reach.tracing import Executed, tracing
-from palm.testing.checker.state import RESULT, Fact, file_paths, offset_sequences, read_state, waiting_tasks
+from palm.testing.checker.state import RESULT, Fact, file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
 from palm.testing.explorer.injector import Hang, Limits
@@ -135,7 +134,7 @@ class Trial:
     stale_connection: str = ""
     problem: str = ""
     executed: Executed = field(default_factory=dict)
-    files: set[Path] = field(default_factory=set)
+    files: set[str] = field(default_factory=set)
     waiting_tasks: list[str] = field(default_factory=list)
     redis_urls: tuple[str, ...] = ()
     advances: list[Advance] = field(default_factory=list)
@@ -304,7 +303,7 @@ class _Caller:
             trial.executions = sim.timeline.executions[first:]
         trial.state = read_state(sim)
         if script.is_serial:
-            trial.files = set(file_paths(sim))
+            trial.files = set(map(file_name, file_paths(sim)))
             trial.waiting_tasks = [name for name in waiting_tasks(sim) if name not in waiting_before]
             servers = sim.services.redis.items()
             trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)

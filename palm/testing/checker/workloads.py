@@ -58,11 +58,12 @@ class Ranked(NamedTuple):
     rank: float
     workload: Workload
     has_faults: bool
+    is_optional: bool = False
 
     @property
     def is_required(self) -> bool:
         """Whether its functions are not checked without it: it races two calls, or injects faults into one."""
-        return len(self.workload.calls) <= (1 if self.has_faults else 2)
+        return not self.is_optional and len(self.workload.calls) <= (1 if self.has_faults else 2)
 
 
 class Workloads:
@@ -139,6 +140,7 @@ class Workloads:
                 continue
             rank = seen[function] / 4 + (not case.changes_state)
             seen[function] += 1
+            yield from self._on_one_instance(case, rank + 0.5, is_optional=seen[function] > 1)
             if case.rival is not None:
                 yield Ranked(0, Workload(case.before, (call, case.rival)), False)
                 continue
@@ -158,6 +160,17 @@ class Workloads:
                 # The call writes what is there already, but another function may see it half done.
                 for partner in (other for other in self._partners(case) if other.function != function):
                     yield Ranked(rank + 0.25, Workload(case.before, tuple(sorted((call, partner)))), False)
+
+    def _on_one_instance(self, case: Case, rank: float, *, is_optional: bool) -> Iterator[Ranked]:
+        """Yield the races in an instance's memory. No step shows what it holds, so any two functions may share it."""
+        call = case.call
+        if not self._trials.subject.overlaps_calls(call.function):
+            return
+        # The last variant differs in all arguments, so it shows any value that one call takes from the other.
+        required = [case.rival or call, *self._variants(case)[-1:]]
+        for rival in dict.fromkeys([*required, *self._other_calls(case, set(self._trials.subject.signatures))]):
+            workload = Workload(case.before, tuple(sorted((call, rival))), shares_instance=True)
+            yield Ranked(rank, workload, False, is_optional or rival not in required)
 
     def _run(self, before: tuple[Call, ...], calls: Sequence[Call]) -> Trial:
         return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True, is_traced=True))
@@ -185,6 +198,10 @@ class Workloads:
         for call in dict.fromkeys(calls):
             if call.function not in self.callers and (call in self._examples or self._is_valid(call)):
                 self._probe_call(before, base, call, known)
+        for function, generated in self.generated.items() if before == self._before else ():
+            for call in filter(self._is_valid, arguments.with_zero(arguments.bound(generated, known, self._is_valid))):
+                if function not in self.callers and self._trials.evidence[function].unreached:
+                    self._probe_call(before, base, call, known)
         return self.cases[found:]
 
     def _probe_call(self, before: tuple[Call, ...], base: Trial, call: Call, known: list[Known]) -> None:
@@ -229,12 +246,19 @@ class Workloads:
     def _partners(self, case: Case) -> Iterator[Call]:
         """Yield the other calls that may conflict with a case's call."""
         data = _data_of(case.trial.effects)
-        functions = {
-            other.call.function for other in self.cases if data & _data_of(other.trial.effects)
-        } - self.callers.keys()
+        functions = {other.call.function for other in self.cases if data & _data_of(other.trial.effects)}
+        yield from self._variants(case)
+        yield from self._other_calls(case, functions)
+
+    def _variants(self, case: Case) -> list[Call]:
+        single = arguments.variants(case.call, case.known, self._is_valid)
+        return [*single, *arguments.all_varied(case.call, case.known, self._is_valid)]
+
+    def _other_calls(self, case: Case, functions: set[str]) -> Iterator[Call]:
+        """Yield the examples of the `functions`, and generated calls of those that are not the case's own."""
+        functions = functions - self.callers.keys()
         known = [*arguments.known_in(case.call.payload), *case.known]
         yield from (call for call in self._examples if call.function in functions and call != case.call)
-        yield from arguments.variants(case.call, case.known, self._is_valid)
         for function in sorted(functions & self.generated.keys() - {case.call.function}):
             probed = [
                 other.call for other in self.cases if (other.before, other.call.function) == (case.before, function)

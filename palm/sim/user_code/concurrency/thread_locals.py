@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import threading
 import weakref
-from _thread import _local as NativeLocal  # noqa: N812
+from _thread import _local as NativeLocal
 from types import CellType
 from typing import Any, Self
 

@@ -33,6 +33,7 @@ class Visits:
         callers: The code and offset of each call of it. Only libraries have this.
         values: The values of its parameters and of the attributes of `self` that its conditions use, with MISSING for
             those that are not constants. Only libraries have this.
+        classes: The classes of those attributes.
     """
 
     offsets: set[int] = field(default_factory=set)
@@ -40,6 +41,7 @@ class Visits:
     choices: set[tuple[ast.expr, Choice]] = field(default_factory=set)
     callers: set[tuple[CodeType, int]] = field(default_factory=set)
     values: set[tuple[str, Any]] = field(default_factory=set)
+    classes: set[tuple[str, type]] = field(default_factory=set)
 
     def add(self, other: Visits) -> bool:
         """Add the visits of another run, and return whether any of them is new."""
@@ -105,25 +107,30 @@ def _note_referents(visits: Visits, code: CodeType, variables: Mapping[str, Any]
 
 def _note_values(visits: Visits, code: CodeType, variables: Mapping[str, Any]) -> None:
     for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
-        visits.values.add((name, _constant(variables.get(name, MISSING))))
+        visits.values.add((name, as_constant(variables.get(name, MISSING))))
     for attribute in _tested_attributes(code) if "self" in variables else ():
-        own = _constant(getattr_static(variables["self"], attribute, MISSING))
+        own = getattr_static(variables["self"], attribute, MISSING)
         kind: type = type(variables["self"])
-        others = _attributes_of_instances(kind).get(attribute, ()) if own is not MISSING else ()
-        visits.values.update((f"self.{attribute}", value) for value in (own, *others))
+        is_decisive = as_constant(own) is not MISSING or (own is not MISSING and "isinstance" in code.co_names)
+        others = _attributes_of_instances(kind).get(attribute, ()) if is_decisive else ()
+        for constant, value_class in ((as_constant(own), type(own)), *others):
+            visits.values.add((f"self.{attribute}", constant))
+            visits.classes.add((f"self.{attribute}", value_class))
 
 
-def _constant(value: Any) -> Any:
+def as_constant(value: Any) -> Any:
+    """Return a value if it is immutable, and otherwise MISSING."""
     return value if type(value) in _CONSTANT_TYPES else MISSING
 
 
 @cache
-def _attributes_of_instances(kind: type) -> dict[str, set[Any]]:
-    """Return the attributes' values in all objects of a class, because another call may choose another object."""
+def _attributes_of_instances(kind: type) -> dict[str, set[tuple[Any, type]]]:
+    """Return the attributes' constants and classes in all objects of a class, because a call may choose any of them."""
     values = defaultdict(set)
     for instance in instances_of(kind):
         for value, _, _, name in attributes_of(instance):
-            values[getattr(name, "__name__", name)].add(_constant(value))  # the key of a slot is its descriptor
+            attribute = getattr(name, "__name__", name)  # the key of a slot is its descriptor
+            values[attribute].add((as_constant(value), type(value)))
     return values
 
 

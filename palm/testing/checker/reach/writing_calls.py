@@ -46,7 +46,7 @@ _HANDLE = re.compile(
 """The names of the objects on which such a method is no container's."""
 _PLAIN_TYPES = builtins, str, bytes, int, list, dict, set, datetime.datetime, decimal.Decimal
 _HARMLESS = {name for kind in _PLAIN_TYPES for name in dir(kind)} - {"open", "next", "exec"}
-_HARMLESS |= {"close", "exists", "fetchall", "fetchone", "first", "model_dump", "rollback", "sleep", "unwatch"}
+_HARMLESS |= {"cast", "close", "exists", "fetchall", "fetchone", "first", "model_dump", "rollback", "sleep", "unwatch"}
 _IO_MODULE = re.compile(r"asyncio|concurrent|dbm|http|os|pathlib|shelve|shutil|smtplib|sqlite3|threading|urllib")
 _LOGGER = re.compile(r"(?i)_?log(ger)?")
 
@@ -81,6 +81,8 @@ class WritingCalls:
         *owners, name = re.sub(r"\(.*\)|\[.*\]", "", ast.unparse(call.func)).split(".")
         if _is_query(call) or any(map(_LOGGER.fullmatch, owners[-1:])):
             return False
+        if name in ("mkdir", "makedirs") and "exist_ok=True" in map(ast.unparse, call.keywords):
+            return False  # no order of such calls fails, and outcomes have no directories
         if name == "open" and owners in ([], ["io"], ["codecs"], ["gzip"]):
             return _opens_for_writing(call)
         if callees := [callee for known, callee in self._callees.get(caller, ()) if known == dotted_name(call.func)]:
