@@ -85,13 +85,16 @@ class IdleTime:
             self._activity, self._quiet_since_ns = activity, self._kernel.now
         return self._kernel.now - self._quiet_since_ns >= QUIET_NS
 
-    def next_timer_ns(self) -> int:
-        """Return the time of the next event that is not part of the protocol's routine."""
-        return min((when for when, call in self._kernel.pending() if not self._is_routine(call)), default=FOREVER)
+    def next_timer_ns(self, ignored: object = None) -> int:
+        """Return the time of the next event, except the protocol's routine and an `ignored` process's timers."""
+        pending = self._kernel.pending()
+        return min((when for when, call in pending if not self._is_routine(call, ignored)), default=FOREVER)
 
-    def _is_routine(self, call: object) -> bool:
+    def _is_routine(self, call: object, ignored: object) -> bool:
         owner = getattr(call, "__self__", None)
-        return owner.is_routine if isinstance(owner, HostTimer) else call in self.routine
+        if isinstance(owner, HostTimer):
+            return owner.is_routine or owner._host is ignored
+        return call in self.routine
 
     def _next_task_ns(self) -> int:
         try:

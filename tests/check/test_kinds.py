@@ -58,6 +58,17 @@ def add(self) -> None:
         pipe.set("n", pickle.dumps((count + 1, time.time())))
     db.transaction(change, {})
 """
+LIMITS = """
+@palm.rpc
+def hit(self) -> bool:
+    def change(pipe):
+        if pipe.zcount("hits", time.time() - 1, "inf") >= 3:
+            return False
+        pipe.multi()
+        pipe.zadd("hits", {{str(uuid.uuid4()): time.time()}})
+        return True
+    return db.transaction(change, {}, value_from_callable=True)
+"""
 CREATES = """
 @palm.rpc
 def create(self) -> bool:
@@ -87,6 +98,7 @@ KINDS = {
     "order of a list": [INSERTS.format(watched) for watched in ("'other'", "'list'")],
     "second item in Redis": [ENQUEUES_ONCE.format(watched) for watched in ("'other'", "'queued'")],
     "pickle with a time": [PICKLES.format(watched) for watched in ("'other'", "'n'")],
+    "limit for one second": [LIMITS.format(watched) for watched in ("'other'", "'hits'")],
     "file created twice": [CREATES.format(publish) for publish in ("rename", "link")],
     "opposite flags": [SWITCHES.format(pipe) for pipe in ("db", "db.pipeline()")],
 }
@@ -146,3 +158,18 @@ def test_duration_is_masked_however_many_digits_it_has(check_function):
     function = "@palm.rpc\ndef work(self) -> None:\n    began = time.time()\n    db.get('a')\n"
     function += "    db.hset('took', 's', (time.time() - began) / 10)"
     assert check_function(function, "--call", "work", "{}", "--replay", "0/delay-after:redis:1:60000ms")["errors"] == []
+
+
+@pytest.mark.long
+def test_value_that_varies_only_in_a_repeated_call_is_no_lost_effect(check_function):
+    function = "@palm.rpc\ndef hit(self) -> None:\n    first = db.set('first', time.time(), nx=True, get=True)\n"
+    function += "    db.set('age', time.time() - float(first) if first else 0)"
+    assert check_function(function, "--call", "hit", "{}", "--replay", "0/kill-after:redis:2")["errors"] == []
+
+
+@pytest.mark.long
+def test_entry_that_ages_out_during_a_fault_is_no_lost_effect(check_function):
+    function = "@palm.rpc\ndef hit(self) -> None:\n    db.ping()\n    db.zremrangebyscore('hits', 0, time.time() - 6)\n"
+    function += "    db.zadd('hits', {'last' if db.zcard('hits') else 'first': time.time()})"
+    arguments = "--before", "hit", "{}", "--call", "hit", "{}", "--replay", "0/slow-before:redis:6:8000ms"
+    assert check_function(function, *arguments, "--max-runs=16")["errors"] == []

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Hashable
 from functools import cache
 
-from palm.sim.timeline.model import Step
+from palm.sim.timeline.model import Execution, Step
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import TOOLS, is_library
 
@@ -34,3 +35,8 @@ def is_ordinary_library(file: str) -> bool:
 def own_lines(step: Step) -> tuple[SourceLine | None, ...]:
     """Return the place of a step, without the lines of frameworks, which differ between a first use and later ones."""
     return step.source, *(line for line in step.stack if not is_framework(line.file))
+
+
+def path_of(execution: Execution) -> Hashable:
+    """Return the places of a call's operations, which tell its branches apart."""
+    return frozenset(map(own_lines, execution.effects))

@@ -7,14 +7,14 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import pairwise, permutations
+from itertools import pairwise, permutations, product
 
 from palm.sim.timeline.model import RETURN, START, Execution
 from palm.sim.timeline.races import likeliest_race
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.error_ids import error_id
-from palm.testing.checker.frameworks import own_lines
+from palm.testing.checker.frameworks import own_lines, path_of
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
@@ -79,7 +79,11 @@ class Oracle:
         self.doubt = ""
         """Why a run that has raised a suspicion could not be judged."""
         self._serial = list(self._plain)
-        self._twins: list[tuple[list[Fact], list[Fact]]] = []
+        self._twins: list[tuple[Trial, Trial]] = []
+        self._late: list[Trial] = []
+        """The serial runs in which time has passed, and with it perhaps the window of a rate limit."""
+        self._is_prompt = False
+        """Whether the run under judgement was too short for those to excuse it."""
         self._ids = GeneratedIds()
         self._is_confirmed = False
         self._spread_seeds: set[int] = set()
@@ -100,6 +104,10 @@ class Oracle:
         has_fault = bool(plan.points) and not plan.is_only_delayed
         script = replace(self._concurrent, must_retry=partial(self._is_rejected, has_fault), is_traced=is_traced)
         trial = self._trials.run(self._workload, plan, script)
+        is_prompt = not plan.points and trial.span_ns <= self._plain[0].span_ns
+        if is_prompt != self._is_prompt:
+            self._is_prompt = is_prompt
+            self._apply_masks()
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
         with self._trials.settling():
             verdict = self._settle(trial, has_fault)
@@ -131,6 +139,10 @@ class Oracle:
         if _is_error(self._judge(patient, has_fault)):
             self._confirm_masks()
             self._add_spread_orders(trial)
+            if has_fault:
+                self._learn_repetition_masks()
+            if trial.run.plan.points and _is_error(self._judge(trial, has_fault)):
+                self._add_late_orders(trial.span_ns)
         verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
         if not _is_error(verdict):
             return verdict
@@ -220,12 +232,16 @@ class Oracle:
     def _learn_masks(self, seed: int, script: Script) -> None:
         for order, plain in zip(self._orders, self._plain, strict=True):
             self._serial.append(twin := self._run_serially(order, Plan(seed), script))
-            self._twins.append((plain.facts, twin.facts))
+            self._twins.append((plain, twin))
+            if script.is_slow and list(map(path_of, twin.executions)) != list(map(path_of, plain.executions)):
+                self._late.append(twin)
         self._apply_masks()
 
     def _apply_masks(self) -> None:
-        self._masks = Masks([(self._ids.marked(one), self._ids.marked(other)) for one, other in self._twins])
-        self._outcomes = [self._outcome(trial.facts) for trial in self._serial]
+        ignored = set(map(id, self._late if self._is_prompt else ()))
+        twins = [(one, other) for one, other in self._twins if id(other) not in ignored]
+        self._masks = Masks([(self._ids.marked(one.facts), self._ids.marked(other.facts)) for one, other in twins])
+        self._outcomes = [self._outcome(trial.facts) for trial in self._serial if id(trial) not in ignored]
         self._places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
 
     def _confirm_masks(self) -> None:
@@ -238,6 +254,21 @@ class Oracle:
                 self._serial += [self._run_serially(order, Plan(0), hurried) for order in self._orders]
             for seed, start_s in CONFIRMING_STARTS_S.items():
                 self._learn_masks(seed, replace(self._in_order, start_s=start_s))
+
+    def _learn_repetition_masks(self) -> None:
+        """Mask what varies only once a call is repeated, such as the tokens that a bucket has gained since."""
+        calls = (*self._workload.calls, self._workload.calls[0])
+        one, other = (self._run_serially(calls, Plan(seed), self._in_order) for seed in (0, 1))
+        self._twins.append((one, other))
+        self._apply_masks()
+
+    def _add_late_orders(self, wait_ns: int) -> None:
+        """Run the serial orders with a wait before one call, because a delay or a fault also lets time pass."""
+        for order, late in product(self._orders, range(len(self._workload.calls))):
+            trial = self._run_serially(order, Plan(0), replace(self._in_order, waits_ns=(*[0] * late, wait_ns)))
+            self._serial.append(trial)
+            self._late.append(trial)
+        self._apply_masks()
 
     def _add_spread_orders(self, trial: Trial) -> None:
         """Run the calls one at a time on the instances that they had in `trial`, whose memory may differ.

@@ -7,10 +7,12 @@ import gc
 import inspect
 import re
 import sys
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import zip_longest
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -20,7 +22,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import START, Execution, Step
-from palm.sim.user_code.effects import Delay, Effect, Phase
+from palm.sim.user_code.effects import Delay, Effect, Phase, Process, current_process
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.sim.user_code.unsupported.refused_calls import refused_in
 from palm.sim.user_code.user_files import describe_error
@@ -54,6 +56,7 @@ EXIT = "process exit"
 """The error of a call that has failed because the server ended its own process."""
 _CLOSED_CONNECTION = re.compile(r"(?i)(connection|cursor) (is|already|was) (closed|lost)|can't reconnect until")
 _POLL_S = 0.05
+_SLOW_GAP_S = 2.6
 _RESTART_AFTER_S = 1
 
 
@@ -85,6 +88,7 @@ class Script:
         is_serial: Whether the calls run one at a time, in their order.
         is_slow: Whether functions take longer and calls are further apart, which changes times and durations.
         start_s: The time at which the run begins, which changes times that are stored with a coarse resolution.
+        waits_ns: How long a serial run waits before each of its calls.
         defers_tasks: Whether tasks start only after the last call, in their order.
         is_hurried: Whether each call follows the last at once, as a call that has waited for a lock does.
         is_patient: Whether to wait long for background work, and before a retry.
@@ -98,6 +102,7 @@ class Script:
     is_serial: bool = False
     is_slow: bool = False
     start_s: int = 0
+    waits_ns: tuple[int, ...] = ()
     defers_tasks: bool = False
     is_hurried: bool = False
     is_patient: bool = False
@@ -142,6 +147,12 @@ class Trial:
     @property
     def effects(self) -> list[Step]:
         return [step for execution in self.executions for step in execution.effects]
+
+    @property
+    def span_ns(self) -> int:
+        """The time from the start of the first function to the last step of any."""
+        times = [step.at_ns for execution in self.executions for step in execution.steps]
+        return max(times, default=0) - min(times, default=0)
 
     @property
     def facts(self) -> list[Fact]:
@@ -241,8 +252,9 @@ class Trials:
         if trial.exit and script.is_serial and not plan.points:
             trial.problem = trial.problem or f"the process exits at {trial.exit}"
         # One line of the user's can lead to many operations in a helper, a library or a loop.
+        rounds = _rounds_in(run.timeline.executions)
         run.opportunities = [
-            one._replace(site=(one.site, one.step.stack, _round_of(one.step))) for one in run.opportunities
+            one._replace(site=(one.site, one.step.stack, rounds.get(one.step, 0))) for one in run.opportunities
         ]
         return trial
 
@@ -262,12 +274,14 @@ def is_task(execution: Execution) -> bool:
     return isinstance(execution.message, tuple) and isinstance(execution.message[0], str)
 
 
-def _round_of(step: Step) -> int:
-    """Return how often a call has already written at the place of a write, up to the last round that counts."""
-    if step.execution is None or not step.writes:
-        return 0
-    earlier = [one for one in step.execution.effects if one.writes and one.index < step.index]
-    return min(sum(one.stack == step.stack and one.kind == step.kind for one in earlier), LOOP_ROUNDS - 1)
+def _rounds_in(executions: Sequence[Execution]) -> dict[Step, int]:
+    """Return for each write how often its call has already written at that place, up to the last round that counts."""
+    rounds, counts = {}, Counter[Hashable]()
+    for step in (step for execution in executions for step in execution.effects if step.writes):
+        place = step.execution, step.stack, step.kind
+        rounds[step] = min(counts[place], LOOP_ROUNDS - 1)
+        counts[place] += 1
+    return rounds
 
 
 class _Caller:
@@ -276,6 +290,7 @@ class _Caller:
     def __init__(self, subject: Subject, sim: Simulation, trial: Trial, script: Script) -> None:
         self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
         self._client: AsyncClient
+        self._process: Process | None = None
         self._has_dropped_connection = False
 
     def run(self, workload: Workload, plan: Plan, known: Container[CodeType]) -> None:
@@ -294,7 +309,10 @@ class _Caller:
         settles_last = script.defers_tasks or script.is_hurried
         try:
             with tracing(trial.executed, known) if script.is_traced else nullcontext():
-                for calls in [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]:
+                groups = [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]
+                for calls, wait_ns in zip_longest(groups, script.waits_ns):
+                    if wait_ns:
+                        sim.run(wait_ns / NANOSECONDS)
                     trial.first_answers += self._call_all(calls, settles=not settles_last)
                 if settles_last:
                     self._settle()
@@ -350,10 +368,11 @@ class _Caller:
 
     def _call_all(self, calls: Sequence[Call], *, settles: bool = True) -> list[Answer]:
         async def gather() -> list[Answer]:
+            self._process = current_process()
             return await asyncio.gather(*map(self._call, calls))
 
         if self._script.is_slow:
-            self._sim.run(1.1)
+            self._sim.run(_SLOW_GAP_S)
         answers = self._sim.complete(gather())
         if settles:
             self._settle()
@@ -396,7 +415,8 @@ class _Caller:
             step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
 
     def _is_idle_for(self, seconds: float) -> bool:
-        return seconds <= 0 or self._sim.idle_time.next_timer_ns() / NANOSECONDS > self._sim.now + seconds
+        # Waiting for the client's own timers would keep calls so far apart that short-lived keys expire in between.
+        return seconds <= 0 or self._sim.idle_time.next_timer_ns(self._process) / NANOSECONDS > self._sim.now + seconds
 
     def _next_task_s(self) -> float:
         sql = f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}"

@@ -14,13 +14,13 @@ from functools import partial
 from typing import NamedTuple
 
 from palm.errors import BadRequest
-from palm.sim.timeline.model import Execution, Step
+from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.evidence import is_about_data
-from palm.testing.checker.frameworks import own_lines
+from palm.testing.checker.frameworks import path_of
 from palm.testing.checker.generated_ids import sources_in
 from palm.testing.checker.trials import Script, Trial, Trials, is_task
 from palm.testing.explorer.plan import Plan
@@ -223,7 +223,7 @@ class Workloads:
         replaced = [fact for fact in old - new if not any(counter.is_stored_as(fact) for counter in counters)]
         changes = tuple(frozenset(fact.kind for fact in facts) for facts in (replaced, new - old))
         file_changes = bool(base.files - trial.files), bool(trial.files - base.files)
-        path = call.function, answer.error, changes, file_changes, tuple(map(_path_of, trial.executions))
+        path = call.function, answer.error, changes, file_changes, tuple(map(path_of, trial.executions))
         if path not in self._paths or (call in self._examples and all(case.call != call for case in self.cases)):
             self._paths.add(path)
             self.cases.append(Case(before, call, trial, known, old != new or any(file_changes)))
@@ -236,7 +236,7 @@ class Workloads:
         for calls in series:
             trial = self._run(case.before, calls)
             name = f"{self._trials.subject.name}.{case.call.function}"
-            paths = [(one.outcome, _path_of(one)) for one in trial.executions if one.function == name]
+            paths = [(one.outcome, path_of(one)) for one in trial.executions if one.function == name]
             for index in range(2, len(paths) if len(paths) == len(calls) else 0):
                 if paths[index] != paths[index - 1]:
                     before = (*case.before, *calls[: index - 1])
@@ -274,10 +274,6 @@ def _sibling(call: Call) -> Call | None:
 def _has_equal_arguments(call: Call) -> bool:
     values = [value for _, value in arguments.varied_leaves(call)]
     return len(set(values)) < len(values)
-
-
-def _path_of(execution: Execution) -> Hashable:
-    return frozenset(map(own_lines, execution.effects))
 
 
 def _data_of(effects: list[Step]) -> set[str]:
