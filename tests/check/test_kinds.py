@@ -28,6 +28,16 @@ KEEPS_KEY = """
 """
 ASYNC = {"options": "", "prefix": "async ", "wait": "await asyncio.sleep"}
 THREADED = {"options": "(concurrency=2)", "prefix": "", "wait": "time.sleep"}
+COUNTS = """
+@palm.rpc
+async def take(self) -> bool:
+    if self.count >= 3:
+        return False
+    {}
+    {}
+    return True
+"""
+COUNT, WAIT = "self.count += 1", "await asyncio.sleep(0.01)"
 INSERTS = """
 @palm.rpc
 def insert(self, position: int, item: str) -> None:
@@ -95,6 +105,7 @@ def switch(self, on: bool) -> None:
 KINDS = {
     "memory of coroutines": [KEEPS_KEY.format(name=name, **ASYNC) for name in ("self.key", "own")],
     "memory of threads": [KEEPS_KEY.format(name=name, **THREADED) for name in ("self.key", "own")],
+    "limit in memory": [COUNTS.format(WAIT, COUNT), COUNTS.format(COUNT, WAIT)],
     "order of a list": [INSERTS.format(watched) for watched in ("'other'", "'list'")],
     "second item in Redis": [ENQUEUES_ONCE.format(watched) for watched in ("'other'", "'queued'")],
     "pickle with a time": [PICKLES.format(watched) for watched in ("'other'", "'n'")],

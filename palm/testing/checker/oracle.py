@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise, permutations, product
 
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import RETURN, START, Execution
 from palm.sim.timeline.races import likeliest_race
 from palm.sim.timeline.targets import targets_of
@@ -18,7 +19,7 @@ from palm.testing.checker.frameworks import own_lines, path_of
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
 from palm.testing.checker.state import RESULT, TASK, Fact
-from palm.testing.checker.trials import EXIT, Answer, Script, Trial, Trials, is_task
+from palm.testing.checker.trials import EXIT, SLOW_GAP_S, Answer, Script, Trial, Trials, is_task
 from palm.testing.explorer.injector import MILLISECONDS, Hang
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point
 from palm.testing.explorer.search import longest_function_ns
@@ -80,10 +81,10 @@ class Oracle:
         """Why a run that has raised a suspicion could not be judged."""
         self._serial = list(self._plain)
         self._twins: list[tuple[Trial, Trial]] = []
-        self._late: list[Trial] = []
-        """The serial runs in which time has passed, and with it perhaps the window of a rate limit."""
-        self._is_prompt = False
-        """Whether the run under judgement was too short for those to excuse it."""
+        self._late: list[tuple[Trial, int]] = []
+        """The serial runs in which the window of a rate limit may have passed, and how long each has waited (ns)."""
+        self._ignored: set[int] = set()
+        """The ids of those that have waited for longer than the run under judgement took."""
         self._ids = GeneratedIds()
         self._is_confirmed = False
         self._spread_seeds: set[int] = set()
@@ -104,10 +105,6 @@ class Oracle:
         has_fault = bool(plan.points) and not plan.is_only_delayed
         script = replace(self._concurrent, must_retry=partial(self._is_rejected, has_fault), is_traced=is_traced)
         trial = self._trials.run(self._workload, plan, script)
-        is_prompt = not plan.points and trial.span_ns <= self._plain[0].span_ns
-        if is_prompt != self._is_prompt:
-            self._is_prompt = is_prompt
-            self._apply_masks()
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
         with self._trials.settling():
             verdict = self._settle(trial, has_fault)
@@ -127,6 +124,8 @@ class Oracle:
         """Judge a run, and make the further runs that could excuse it."""
         if not self._twins and not self._is_serializable(trial):
             self._learn_masks(1, replace(self._in_order, is_slow=True))
+            if self._late:  # short runs need masks too
+                self._learn_masks(1, replace(self._in_order, start_s=1))
         verdict = self._judge(trial, has_fault)
         if _is_error(verdict) and self._unstudied:
             self._learn_ids()
@@ -141,8 +140,8 @@ class Oracle:
             self._add_spread_orders(trial)
             if has_fault:
                 self._learn_repetition_masks()
-            if trial.run.plan.points and _is_error(self._judge(trial, has_fault)):
-                self._add_late_orders(trial.span_ns)
+            if patient.span_ns > self._plain[0].span_ns and _is_error(self._judge(patient, has_fault)):
+                self._add_late_orders(patient.span_ns)
         verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
         if not _is_error(verdict):
             return verdict
@@ -150,6 +149,12 @@ class Oracle:
             return later
         assert verdict is not None and later is not None, "both are errors"
         return self._named(later if has_fault and later.kind != RACE else verdict)
+
+    def _ignore_later_than(self, trial: Trial) -> None:
+        ignored = {id(late) for late, wait_ns in self._late if wait_ns > trial.span_ns}
+        if ignored != self._ignored:
+            self._ignored = ignored
+            self._apply_masks()
 
     def _is_rejected(self, has_fault: bool, answer: Answer) -> bool:
         return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
@@ -233,15 +238,14 @@ class Oracle:
         for order, plain in zip(self._orders, self._plain, strict=True):
             self._serial.append(twin := self._run_serially(order, Plan(seed), script))
             self._twins.append((plain, twin))
-            if script.is_slow and list(map(path_of, twin.executions)) != list(map(path_of, plain.executions)):
-                self._late.append(twin)
+            if script.is_slow and _behaviour_of(twin) != _behaviour_of(plain):
+                self._late.append((twin, round(SLOW_GAP_S * NANOSECONDS)))
         self._apply_masks()
 
     def _apply_masks(self) -> None:
-        ignored = set(map(id, self._late if self._is_prompt else ()))
-        twins = [(one, other) for one, other in self._twins if id(other) not in ignored]
+        twins = [(one, other) for one, other in self._twins if id(other) not in self._ignored]
         self._masks = Masks([(self._ids.marked(one.facts), self._ids.marked(other.facts)) for one, other in twins])
-        self._outcomes = [self._outcome(trial.facts) for trial in self._serial if id(trial) not in ignored]
+        self._outcomes = [self._outcome(trial.facts) for trial in self._serial if id(trial) not in self._ignored]
         self._places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
 
     def _confirm_masks(self) -> None:
@@ -267,7 +271,7 @@ class Oracle:
         for order, late in product(self._orders, range(len(self._workload.calls))):
             trial = self._run_serially(order, Plan(0), replace(self._in_order, waits_ns=(*[0] * late, wait_ns)))
             self._serial.append(trial)
-            self._late.append(trial)
+            self._late.append((trial, wait_ns))
         self._apply_masks()
 
     def _add_spread_orders(self, trial: Trial) -> None:
@@ -303,6 +307,7 @@ class Oracle:
             return Verdict(HANG, trial, Difference(Counter(), Counter()), str(trial.run.error))
         if trial.problem:
             raise Uncheckable(trial.problem)
+        self._ignore_later_than(trial)
         outcome = self._outcome(self._without_leftovers(trial) if has_fault else trial.facts)
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
@@ -386,6 +391,12 @@ def _has_background_work(trial: Trial) -> bool:
     began_ns = min((one.began_ns for one in trial.executions), default=0)
     steps = [step for step in trial.run.timeline.steps if step.at_ns >= began_ns and (step.source or step.stack)]
     return any(map(is_task, trial.executions)) or any(step.is_in_background for step in steps)
+
+
+def _behaviour_of(trial: Trial) -> list[Hashable]:
+    """Return the paths of a run's calls, and their answers as far as those cannot be times or ids."""
+    answers = [(answer.error, answer.value is True, answer.value is False) for answer in trial.answers]
+    return [*map(path_of, trial.executions), *answers]
 
 
 def _is_one_at_a_time(trial: Trial) -> bool:

@@ -52,11 +52,11 @@ FREE_RUNS = 2
 """The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
 LOOP_ROUNDS = 3
 """How many writes of a loop count as different operations, each of which needs its delays and faults."""
+SLOW_GAP_S = 2.6
 EXIT = "process exit"
 """The error of a call that has failed because the server ended its own process."""
 _CLOSED_CONNECTION = re.compile(r"(?i)(connection|cursor) (is|already|was) (closed|lost)|can't reconnect until")
 _POLL_S = 0.05
-_SLOW_GAP_S = 2.6
 _RESTART_AFTER_S = 1
 
 
@@ -372,7 +372,7 @@ class _Caller:
             return await asyncio.gather(*map(self._call, calls))
 
         if self._script.is_slow:
-            self._sim.run(_SLOW_GAP_S)
+            self._sim.run(SLOW_GAP_S)
         answers = self._sim.complete(gather())
         if settles:
             self._settle()

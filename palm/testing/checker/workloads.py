@@ -122,8 +122,8 @@ class Workloads:
         for case in self._probe_state(prefix, base, self._rows):
             if case.changes_state and depth < MAX_DEPTH:
                 self._states.append(((*prefix, case.call), case.trial))
-                if depth == 0:
-                    self._probe_limit(case)
+            if depth == 0 and (case.changes_state or self._is_in_memory(case)):
+                self._probe_limit(case)
         # A transfer, for example, has two arguments of one type, and does nothing without two accounts.
         needs_two = any(map(_has_equal_arguments, self._idle_calls()))
         if depth == 1 and needs_two and (sibling := _sibling(prefix[-1])):
@@ -140,7 +140,7 @@ class Workloads:
                 continue
             rank = seen[function] / 4 + (not case.changes_state)
             seen[function] += 1
-            yield from self._on_one_instance(case, rank + 0.5, is_optional=seen[function] > 1)
+            yield from self._on_one_instance(case, rank + 0.5, is_optional=seen[function] > 1 and case.rival is None)
             if case.rival is not None:
                 yield Ranked(0, Workload(case.before, (call, case.rival)), False)
                 continue
@@ -172,8 +172,13 @@ class Workloads:
             workload = Workload(case.before, tuple(sorted((call, rival))), shares_instance=True)
             yield Ranked(rank, workload, False, is_optional or rival not in required)
 
-    def _run(self, before: tuple[Call, ...], calls: Sequence[Call]) -> Trial:
-        return self._trials.run(Workload(before, tuple(calls)), Plan(0), Script(is_serial=True, is_traced=True))
+    def _is_in_memory(self, case: Case) -> bool:
+        """Whether a call can race only in the memory of one instance."""
+        return not case.trial.effects and self._trials.subject.overlaps_calls(case.call.function)
+
+    def _run(self, before: tuple[Call, ...], calls: Sequence[Call], instances: int = 2) -> Trial:
+        script = Script(is_serial=True, is_traced=True, instances=instances)
+        return self._trials.run(Workload(before, tuple(calls)), Plan(0), script)
 
     def _idle_calls(self) -> list[Call]:
         """Return the generated calls of the functions that have not changed the state so far."""
@@ -229,16 +234,18 @@ class Workloads:
             self.cases.append(Case(before, call, trial, known, old != new or any(file_changes)))
 
     def _probe_limit(self, case: Case) -> None:
-        """Repeat a call until the function takes another path, and add the case in which one place is left."""
+        """Repeat a call until its path or its constant answer changes, and add the case in which one place is left."""
         series = [[case.call] * MAX_REPEATS]
         for path, value in arguments.varied_leaves(case.call):
             series.append([case.call.replaced(path, arguments.nth_after(value, n)) for n in range(MAX_REPEATS)])
         for calls in series:
-            trial = self._run(case.before, calls)
+            trial = self._run(case.before, calls, instances=1 if self._is_in_memory(case) else 2)
             name = f"{self._trials.subject.name}.{case.call.function}"
             paths = [(one.outcome, path_of(one)) for one in trial.executions if one.function == name]
-            for index in range(2, len(paths) if len(paths) == len(calls) else 0):
-                if paths[index] != paths[index - 1]:
+            values = [answer.value for answer in trial.answers]
+            for index in range(2, len(paths) if len(paths) == len(values) == len(calls) else 0):
+                was_constant = values[:index] == values[:1] * index
+                if paths[index] != paths[index - 1] or (was_constant and values[index] != values[0]):
                     before = (*case.before, *calls[: index - 1])
                     self.cases.append(case._replace(before=before, call=calls[index - 1], rival=calls[index]))
                     return
