@@ -94,6 +94,13 @@ def create(self) -> bool:
         Path(draft.name).unlink(missing_ok=True)
     return True
 """
+INITIALIZES = """
+@palm.rpc
+def secret(self) -> str:
+    if db.set("secret", "", nx=True, ex=5):
+        db.set("secret", "value")
+    return db.get("secret").decode(){}
+"""
 SWITCHES = """
 @palm.rpc
 def switch(self, on: bool) -> None:
@@ -111,6 +118,7 @@ KINDS = {
     "pickle with a time": [PICKLES.format(watched) for watched in ("'other'", "'n'")],
     "limit for one second": [LIMITS.format(watched) for watched in ("'other'", "'hits'")],
     "file created twice": [CREATES.format(publish) for publish in ("rename", "link")],
+    "half-written value": [INITIALIZES.format(otherwise) for otherwise in ("", " or 'busy'")],
     "opposite flags": [SWITCHES.format(pipe) for pipe in ("db", "db.pipeline()")],
 }
 """For each kind of bug, a buggy function and a correct one."""

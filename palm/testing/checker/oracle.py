@@ -133,7 +133,11 @@ class Oracle:
         if not _is_error(verdict):
             return verdict
         # The server may only have been busy, or may repair the damage later.
-        script = replace(self._concurrent, is_patient=True, must_retry=partial(self._is_declined, has_fault, trial))
+        must_retry = partial(self._is_declined, has_fault, trial)
+        seems_busy = any(not answer.error and must_retry(answer) for answer in trial.answers)
+        if seems_busy and not has_fault and self._has_run_only_serial_code(trial):
+            must_retry = partial(self._is_rejected, has_fault)
+        script = replace(self._concurrent, is_patient=True, must_retry=must_retry)
         patient = self._trials.run(self._workload, trial.run.plan, script)
         if _is_error(self._judge(patient, has_fault)):
             self._confirm_masks()
@@ -165,6 +169,16 @@ class Oracle:
         made = [_sure_writes(execution) for execution in trial.executions if execution.function == function]
         may_be_busy = not answer.error and (has_fault or any(self._writes[function] - writes for writes in made))
         return self._is_rejected(has_fault, answer) or (may_be_busy and self._is_new(answer))
+
+    def _has_run_only_serial_code(self, trial: Trial) -> bool:
+        """Whether no call took a branch of its own for being busy, so that a new answer came from half-written data."""
+        paths = {path_of(execution) for one in self._plain for execution in one.executions}
+        if not paths.issuperset(map(path_of, trial.executions)):
+            return False
+        script = replace(self._in_order, start_s=2, is_traced=True)  # the earlier runs may be cached without a trace
+        serial = [self._run_serially(order, Plan(0), script) for order in self._orders]
+        concurrent = self._trials.run(self._workload, trial.run.plan, replace(self._concurrent, is_traced=True))
+        return _instructions_of([concurrent]) <= _instructions_of(serial)
 
     def _named(self, verdict: Verdict) -> Verdict:
         cause = verdict.detail.partition(":")[0]
@@ -397,6 +411,10 @@ def _behaviour_of(trial: Trial) -> list[Hashable]:
     """Return the paths of a run's calls, and their answers as far as those cannot be times or ids."""
     answers = [(answer.error, answer.value is True, answer.value is False) for answer in trial.answers]
     return [*map(path_of, trial.executions), *answers]
+
+
+def _instructions_of(trials: Iterable[Trial]) -> set[Hashable]:
+    return {(code, offset) for one in trials for code, visits in one.executed.items() for offset in visits.offsets}
 
 
 def _is_one_at_a_time(trial: Trial) -> bool:
