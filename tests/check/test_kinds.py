@@ -101,6 +101,15 @@ def secret(self) -> str:
         db.set("secret", "value")
     return db.get("secret").decode(){}
 """
+CACHES = """
+@palm.rpc
+def page(self) -> str:
+    if not os.path.exists("page"):
+        {}
+    return Path("page").read_text()
+"""
+IN_PLACE = "Path('page').write_text('text')"
+REPLACED = "(draft := Path(str(uuid.uuid4()))).write_text('text'); draft.replace('page')"
 SWITCHES = """
 @palm.rpc
 def switch(self, on: bool) -> None:
@@ -119,6 +128,7 @@ KINDS = {
     "limit for one second": [LIMITS.format(watched) for watched in ("'other'", "'hits'")],
     "file created twice": [CREATES.format(publish) for publish in ("rename", "link")],
     "half-written value": [INITIALIZES.format(otherwise) for otherwise in ("", " or 'busy'")],
+    "equal call that arrives late": [CACHES.format(write) for write in (IN_PLACE, REPLACED)],
     "opposite flags": [SWITCHES.format(pipe) for pipe in ("db", "db.pipeline()")],
 }
 """For each kind of bug, a buggy function and a correct one."""
@@ -138,7 +148,8 @@ def check_function(check, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_bug_is_explained_and_replayed(check, check_function, kind):
-    error, *_ = check_function(KINDS[kind][0], "--max-runs=45")["errors"]
+    errors = check_function(KINDS[kind][0], "--max-runs=60")["errors"]
+    error, *_ = [one for one in errors if len(one["calls"]) == 2]
     assert error["explanation"]
     replayed = check(*shlex.split(error["replay"])[2:], "--json")
     assert [one["id"] for one in replayed.report["errors"]] == [error["id"]]

@@ -18,6 +18,7 @@ from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
+from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict
 from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.state import RESULT
@@ -313,12 +314,17 @@ def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:
 
 
 def _with_race_windows(run: Run, workload: Workload) -> Run:
-    """Keep the moments at which a delay can change the outcome. Starting one of two equal calls late cannot."""
+    """Keep the moments at which a delay can change the outcome.
+
+    Starting one of two equal calls late matters only if it can then arrive between two writes of the other.
+    """
     are_equal = len(set(workload.calls)) == 1
+    executions = [one.step.execution for one in run.opportunities if one.step.kind == START]
 
     def is_window(step: Step, phase: Phase) -> bool:
         if step.execution is not None and step.kind == START:
-            return is_task(step.execution) or not are_equal
+            writes = [one for one in step.execution.effects if one.writes and is_about_data(one)]
+            return is_task(step.execution) or not are_equal or (step.execution is executions[0] and len(writes) > 1)
         return step.execution is None or is_midway(step, phase)
 
     return replace(run, opportunities=[one for one in run.opportunities if is_window(one.step, one.phase)])
