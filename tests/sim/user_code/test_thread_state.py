@@ -51,7 +51,7 @@ class Variable:
 class Keyed:
     def __init__(self, key):
         self.key, self.values = key, dict()
-    value = property(lambda self: self.values.get(self.key()), lambda self, new: self.values.update({{self.key(): new}}))
+    value = property(lambda self: self.values.get(self.key()), lambda self, to: self.values.update({{self.key(): to}}))
 
 def create():
     return [{}]
