@@ -33,6 +33,8 @@ class Destination:
     has_partial_rows = True
     is_fenced = False
     """Whether a process that has lost its job writes nothing."""
+    can_be_shared = False
+    """Whether another job may write to it later."""
     bad_payloads: list[bytes] = []
 
     def __init__(self, rng: Random) -> None:
@@ -65,7 +67,7 @@ def without_nulls(row: dict) -> dict:
 class Tables(Destination):
     """A table in `database`, which is a journal only for the sake of its connections. `url` is as for `Table`."""
 
-    is_fenced = True
+    is_fenced = can_be_shared = True
 
     def __init__(self, rng: Random, database, url: str | None) -> None:
         super().__init__(rng)

@@ -208,6 +208,12 @@ def check_job(rng: Random, journal: Any, new_destination: Callable[[], Destinati
                     job.finish()
                     job.restart()
             job.finish()
+        if destinations[1].can_be_shared:
+            reach("two jobs with the same ids share a sink")
+            again = [[one._replace(row=one.row | {"n": one.row["n"] + 100}) for one in results] for results in messages]
+            job = Job(rng, process, create_job(journal, again, destinations[1].encode), destinations[1])
+            job.deliver([*again[0], *again[1]])
+            job.finish()
 
 
 @pytest.fixture
@@ -226,7 +232,9 @@ def test_files(journal: Any, tmp_path: Path) -> None:
     check()
 
 
-@pytest.mark.reaches("a crash", "a result is rejected", "an update arrives after a later one")
+@pytest.mark.reaches(
+    "a crash", "a result is rejected", "an update arrives after a later one", "two jobs with the same ids share a sink"
+)
 @pytest.mark.parametrize(("dialect", "examples"), [("sqlite", 16), ("postgresql", 4)])
 def test_table(dialect: str, examples: int, journal: Any, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     @random_examples(examples)

@@ -16,25 +16,28 @@ from typing import Any, NamedTuple
 import pytest
 
 from palm import JobTakenOver
-from palm.named_jobs import commit, iterator_source, outbox, runner, sender, shared_state, waiting_results
+from palm.named_jobs import commit, iterator_source, outbox, reader, runner, sender, shared_state, waiting_results
 from palm.named_jobs.streams import partitions, reading, tables, watermarks
 from palm.named_jobs.streams import sender as stream_sender
 from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
 from palm.testing import Simulation
 from tests.support.rare_states import reach
 
-HEARTBEAT_S, IDLE_S, POLL_S, REST_WITHIN_S = 0.25, 1.0, 0.1, 30
+HEARTBEAT_S, IDLE_S, SHORT_KEEP_S, POLL_S, REST_WITHIN_S = 0.25, 1.0, 0.1, 0.1, 30
 
 LIMITS = [
     ([commit], "CHUNK_MESSAGES", [1, 2, 3, 5]),
     ([commit], "CHUNK_BYTES", [4, 1000, 1000]),
     ([shared_state, waiting_results], "MAX_BACKLOG", [3, 1000, 1000]),
+    ([shared_state], "MAX_BACKLOG_BYTES", [150, 100_000, 100_000]),
+    ([reader], "MAX_REMEMBERED_IDS", [8]),
     ([outbox], "MAX_OUTPUT_BYTES", [100, 10_000]),
     ([outbox], "MAX_OUTPUT_COMMITS", [2, 1000]),
     ([sender], "ROTATE_AFTER_MESSAGES", [2, 1000]),
     ([iterator_source], "BATCH_RECORDS", [2, 1000]),
     ([iterator_source], "IDLE_WAIT_S", [HEARTBEAT_S]),
     ([runner], "HEARTBEAT_INTERVAL_S", [HEARTBEAT_S]),
+    ([runner], "STREAM_KEEP_S", [SHORT_KEEP_S]),
     ([runner], "STOP_WAIT_S", [2 * HEARTBEAT_S]),
     ([stream_sender], "MIN_BATCH", [1, 3, 16]),
     ([stream_sender], "TARGET_BATCH_S", [0.05, 0.05, 1]),
@@ -66,6 +69,11 @@ def small_simulation(rng: Random) -> Iterator[Simulation]:
             logging.disable(logging.NOTSET)
 
 
+THIS_JOB = "namespace = 'palm' AND name = ?"
+_INSERT_NAMESAKE = """INSERT INTO palm_jobs (namespace, name, token, source, route, sinks, owner, state, created_at,
+    updated_at) VALUES ('other', ?, '', '', '["a.b"]', '[]', '', 'stopped', 0, 0)"""
+
+
 class Broken(Exception):
     """A source or sink has failed once."""
 
@@ -88,6 +96,7 @@ def generate_fault(rng: Random) -> Fault:
             ("refuse", "COMMIT"),
             ("break", "write"),
             ("break", "read"),
+            ("interrupt", "COMMIT"),
             ("take over", "COMMIT"),
             ("freeze and take over", "COMMIT"),
             ("freeze and take over", "write"),
@@ -95,6 +104,11 @@ def generate_fault(rng: Random) -> Fault:
     )
     phase = "before" if action in ("lose reply", "refuse") else rng.choice(["before", "after"])
     return Fault(action, step, phase, rng.randint(1, 6 if step == "COMMIT" else 2))
+
+
+async def _cancel(task: asyncio.Task) -> None:
+    task.cancel()
+    await asyncio.wait([task])
 
 
 class Supervisor:
@@ -108,7 +122,9 @@ class Supervisor:
         self.has_had_fault = False
         self._tasks: list[asyncio.Task] = []
         self._steps = 0
-        self._must_take_over = self._must_break = False
+        self._must_take_over = self._must_interrupt = self._must_break = False
+        with sim.journal.transaction() as tx:
+            tx.execute(_INSERT_NAMESAKE, [name])
         self._other_rows = self._dump()
         sim.cluster.world.observers.append(self._on_effect)
 
@@ -145,6 +161,7 @@ class Supervisor:
             self.sim.crash(self.client)
         if action == "freeze and take over":
             self.sim.freeze(self.client, 4 * POLL_S)
+        self._must_interrupt |= action == "interrupt"
         self._must_take_over |= action.endswith("take over")
         return {"lose reply": LoseReply(), "refuse": Refuse()}.get(action)
 
@@ -154,20 +171,25 @@ class Supervisor:
         while self.sim.now < deadline:
             self.sim.run(POLL_S)
             self._restart_if_stopped()
-            if len(self._tasks) <= 1 and is_done():
+            if len(self._tasks) <= 1 and not self._must_interrupt and is_done():
                 return True
         return False
 
     def _restart_if_stopped(self) -> None:
+        if self._must_interrupt and len(self._tasks) <= 1:
+            self._must_interrupt = False
+            for task in self._tasks:
+                self.sim.complete(_cancel(task))
         if self._must_take_over:
             self._must_take_over, self.client = False, self.sim.async_client()
             self.start()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
-            if not isinstance(task.exception(), JobTakenOver | Broken):
+            if not (task.cancelled() or isinstance(task.exception(), JobTakenOver | Broken)):
                 task.result()
-            elif not self._tasks and (info := self.jobs.info(self.name)).state != "finished":
-                assert info.state == "stopped" and info.error.startswith("Broken: "), info
+            elif not self._tasks:
+                if not task.cancelled() and (info := self.jobs.info(self.name)).state != "finished":
+                    assert info.state == "stopped" and info.error.startswith("Broken: "), info
                 self.start()
 
     @property
@@ -183,7 +205,7 @@ class Supervisor:
         ]
         conditions = "".join(f" AND NOT EXISTS (SELECT 1 FROM {rows})" for rows in busy)
         ended = "delivered + failed + expired + dead_lettered"
-        sql = f"SELECT sent, {ended} FROM palm_jobs AS jobs WHERE name = ? AND state <> 'stopped'{conditions}"
+        sql = f"SELECT sent, {ended} FROM palm_jobs AS jobs WHERE {THIS_JOB} AND state <> 'stopped'{conditions}"
         return self.query(sql, self.name) == [(sent, sent)]
 
     def query(self, sql: str, *parameters: Any) -> list[tuple]:

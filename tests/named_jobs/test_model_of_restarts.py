@@ -8,12 +8,13 @@ the operator retries the failures between rounds, while the job runs or after it
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -23,14 +24,39 @@ from palm.errors import DeadlineExpired, HandlerFailed, JobChanged, ResultReject
 from palm.named_jobs import commit
 from palm.payloads.declared import StringForm
 from palm.testing import Simulation
-from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
+from tests.named_jobs.supervision import (
+    HEARTBEAT_S,
+    SHORT_KEEP_S,
+    THIS_JOB,
+    Supervisor,
+    generate_fault,
+    small_simulation,
+)
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
-DEADLINE_S, SLOW_S, SHORT_KEEP_S = 0.8, 0.3, 0.1
+DEADLINE_S, SLOW_S = 0.8, 0.3
 SINKS = ["journal", "quick", "lingering"]
 FATES = ["one", "one", "slow", "dependent", "none", "several", "raises", "late", "rejected", "rejected", "rejected"]
 ERRORS = {"raises": HandlerFailed, "late": DeadlineExpired}
+FAILURES_WITHOUT_INPUT = """SELECT sequence FROM palm_failures AS failure
+    WHERE NOT EXISTS (SELECT 1 FROM palm_inputs WHERE job = failure.job AND sequence BETWEEN start AND stop - 1)"""
+
+
+class Guard(NamedTuple):
+    """How the table in the journal's database rejects a result. Without a constraint, its sink does."""
+
+    constraint: str
+    good: int | None
+    bad: int | None
+
+
+GUARDS = [
+    Guard("", 0, 0),
+    Guard("NOT NULL", 0, None),
+    Guard("NOT NULL ON CONFLICT ROLLBACK", 0, None),
+    Guard("REFERENCES palm_jobs DEFERRABLE INITIALLY DEFERRED", None, -1),
+]
 
 RUNNING: list[Job] = []
 
@@ -85,7 +111,7 @@ class Source(palm.Connector):
             following = Record(file=record.file, line=record.line and record.line + 1)
         ids = [job.id_of(message) for message in messages] if job.style == "ids" else None
         with job.supervisor.step("read"):
-            return palm.RecordBatch(payloads, stop, ids, records)
+            return palm.RecordBatch(payloads, stop, ids, records, source_id=job.source_id)
 
     def ack(self, position: int) -> None:
         self._job.on_ack(position)
@@ -123,12 +149,16 @@ class Sink(palm.Connector):
         return self.name == "journal"
 
     def write_in(self, tx: Any, output: palm.Output) -> None:
-        tx.executemany(f"INSERT INTO {self._job.name} VALUES (?, ?)", self._decoded(output))
-        self._reject(output)
+        guard, is_rejected = self._job.guard, self._is_rejected(output)
+        rows = [(*result, guard.bad if is_rejected else guard.good) for result in self._decoded(output)]
+        tx.executemany(f"INSERT INTO {self._job.name} VALUES (?, ?, ?)", rows)
+        if is_rejected and not guard.constraint:
+            raise ResultRejected("no")
         self.is_finished = False
 
     def write(self, output: palm.Output) -> None:
-        self._reject(output)
+        if self._is_rejected(output):
+            raise ResultRejected("no")
         with self._job.supervisor.step("write"):
             if output.id in self.outputs:
                 reach("an output is repeated")
@@ -147,16 +177,16 @@ class Sink(palm.Connector):
         assert list(output.sequences) == [int(result.split()[0]) for _, result in results]
         return results
 
-    def _reject(self, output: palm.Output) -> None:
-        for message in map(self._job.messages.__getitem__, output.sequences):
+    def _is_rejected(self, output: palm.Output) -> bool:
+        messages = [self._job.messages[sequence] for sequence in output.sequences]
+        for message in messages:
             if message.fate == "dependent" and "quick" in self._job.sinks:
                 assert not any(sequence < message.sequence for sequence in self._job.unfinished_new), "it must wait"
-            if self.name in message.rejected_by:
-                raise ResultRejected("no")
+        return any(self.name in message.rejected_by for message in messages)
 
     def written(self) -> list[tuple[str, str]]:
         if self.name == "journal":
-            return self._job.supervisor.query(f"SELECT * FROM {self._job.name}")
+            return self._job.supervisor.query(f"SELECT id, result FROM {self._job.name}")
         return [result for output in self.outputs.values() for result in output]
 
 
@@ -168,12 +198,14 @@ class Job:
         self.route = rng.choice(["work.as_text", "work.as_json"])
         self.sinks = {name: Sink(self, name) for name in rng.sample(SINKS, rng.choice([1, 2, 3, 3]))}
         self.options = {
-            "keep": rng.choice([None, 1000, SHORT_KEEP_S]),
+            "keep": rng.choice([None, 1000, math.inf, SHORT_KEEP_S]),
             "window": rng.choice([None, None, 2]),
             "session": rng.choice(["", "mine"]),
             "headers": rng.choice([{}, {"tenant": name}]),
         }
-        self.fates = rng.sample(FATES, 7)
+        keep = self.options["keep"]
+        self.prunes = keep == SHORT_KEEP_S or keep is None and self.style != "generator"  # which is not a stream
+        self.fates, self.guard, self.source_id = rng.sample(FATES, 7), rng.choice(GUARDS), "original"
         self.messages: list[Message] = []
         self.deliveries: list[Message] = []
         self.unfinished_new: set[int] = set()
@@ -183,7 +215,7 @@ class Job:
         self.info: palm.JobInfo | None = None
         self.calls: list[tuple] = []
         with sim.journal.transaction() as tx:
-            tx.execute(f"CREATE TABLE {name} (id TEXT, result TEXT)")
+            tx.execute(f"CREATE TABLE {name} (id TEXT, result TEXT, verdict BIGINT {self.guard.constraint})")
         self.supervisor = Supervisor(sim, name, self.run)
         RUNNING[:] = [self]
 
@@ -221,11 +253,11 @@ class Job:
         unfinished = self.unfinished_new & {message.sequence for message in self.deliveries[:position]}
         [(ended,)] = self.supervisor.query(
             "SELECT delivered + failed + expired + (SELECT count(*) FROM palm_failures WHERE job = id "
-            "AND state = 'queued') FROM palm_jobs WHERE name = ?",
+            f"AND state = 'queued') FROM palm_jobs WHERE {THIS_JOB}",
             self.name,
         )
         assert not unfinished and ended > max(message.sequence for message in self.deliveries[:position])
-        self.acked = position
+        self.acked = max(self.acked, position)  # a process that was frozen may come late
 
     def _results_of(self, message: Message) -> list[str]:
         count = {"none": 0, "several": 2}.get(message.fate, 1 + message.sequence % 2 * (message.fate == "rejected"))
@@ -242,9 +274,9 @@ class Job:
             self.messages.append(Message(sequence, payload, record, set(self.sinks)))
             self.choose_fate(self.messages[-1])
             self.deliveries.append(self.messages[-1])
-            if self.style == "ids" and self.options["keep"] != SHORT_KEEP_S and rng.random() < 0.3:
+            if self.style == "ids" and not self.prunes and rng.random() < 0.4:
                 reach("a message is delivered again")
-                self.deliveries.append(rng.choice(self.messages))
+                self.deliveries.append(rng.choice(self.messages[-3:]))
         return self.messages[first:]
 
     def retry(self) -> list[Message]:
@@ -306,6 +338,7 @@ class Job:
         assert not info or (info.created_at, info.token) == (self.info.created_at, self.info.token)
         assert (self.info.state, self.info.error) == ("finished" if self.is_complete else "running", "")
         assert self.style == "generator" or self.acked == len(self.deliveries)
+        assert self.is_complete or self.info.updated_at > self.sim.journal.now() - 3 * HEARTBEAT_S, "a heartbeat is due"
         self.check_outcomes(self.messages)
         self.check_calls(messages)
         for sink in self.sinks.values():
@@ -321,9 +354,10 @@ class Job:
             (one.sequence, self.id_of(one), getattr(one.payload, "raw", one.payload), one.results, one.error)
             for one in ended
         ]
+        assert not self.supervisor.query(FAILURES_WITHOUT_INPUT)  # reading them would never end
         outcomes = list(map(self._fields_of, jobs.outcomes(self.name)))
         assert list(map(self._fields_of, jobs.failures(self.name))) == [one for one in expected if one[-1]]
-        if self.options["keep"] == SHORT_KEEP_S:
+        if self.prunes:
             expected = [one for one in expected if one[-1] or one in outcomes]
         assert outcomes == expected
 
@@ -356,14 +390,32 @@ class Job:
         for change in changes[: 4 if sinks[1:] else 3]:
             with pytest.raises(JobChanged):
                 self.sim.complete(self.run(self.supervisor.client, **change))
+        if self.style == "generator":
+            self.deliveries = self.rng.choice([self.deliveries[:-1], self.deliveries * 2, self.deliveries[::-1]])
+            with pytest.raises(JobChanged):
+                self.sim.complete(self.run(self.supervisor.client))
         assert self.supervisor.jobs.info(self.name) == self.info
+
+    def check_replaced_source(self) -> None:
+        """The job takes no record from a source that was created again, even in a new run."""
+        reach("the source is replaced")
+        self.source_id, self.deliveries = "another", self.deliveries * 2
+        for _ in range(2):
+            with pytest.raises(JobChanged):
+                self.supervisor.wait_until(lambda: False)
+            assert self.supervisor.jobs.info(self.name).ledger == self.info.ledger
+            self.supervisor.start()
+        self.source_id, self.deliveries = "original", self.deliveries[: len(self.deliveries) // 2]
+        self.supervisor.wait_until(lambda: self.supervisor.is_at_rest(len(self.messages)))
 
     def play(self, *, deletes_job: bool) -> None:
         rng = self.rng
         self.play_round(feeds=True, retries=False, finishes=rng.random() < 0.2)
         if not self.is_complete:
-            if self.options["keep"] == SHORT_KEEP_S:
+            if self.prunes:
                 self.check_pruning()
+            if self.style in ("numbered", "ids") and rng.random() < 0.3:
+                self.check_replaced_source()
             self.play_round(feeds=True, retries=rng.random() < 0.8, finishes=rng.random() < 0.5)
         for is_last in False, True:
             self.play_round(feeds=False, retries=True, finishes=is_last)
@@ -376,9 +428,10 @@ class Job:
     "a message is delivered again",
     "a retry is written only to some sinks",
     "outcomes are pruned",
-    *["kill", "lose reply", "refuse", "break", "take over", "freeze and take over"],
+    "the source is replaced",
+    *["kill", "lose reply", "refuse", "break", "interrupt", "take over", "freeze and take over"],
 )
-@random_examples(12)
+@random_examples(16)
 def test_faults_change_nothing_for_source_functions_sinks_and_operator(seed: int) -> None:
     """The first job stays in the journal, where the second must neither read nor change its rows."""
     with small_simulation(rng := Random(seed)) as sim:

@@ -56,7 +56,7 @@ class Judge:
         self.watermark, self.watermarks = -inf, dict.fromkeys(partitions, -inf)
         self.has_reached_windows = False
         self.corrected: set[str] = set()
-        """The names of the windows that have closed more than once."""
+        """The names of the windows that may have several results, because they were reopened or replayed into."""
         self.order: list[str] = []
         """The names of the results of the last stateful stage, oldest first."""
         self.produced: list[dict] = []
@@ -153,6 +153,7 @@ class Judge:
         }
         if any(values.values()) and self.fails("windows.add", event["name"]):  # a first event needs no call
             return [failure]
+        self.corrected |= {f"{key}@{end}" for end in replayed}
         self.open |= {name: [*seen, event["name"]] for name, seen in values.items()}
         return [SetAside("windows.add", event, missed, is_late=True)] if missed else []
 

@@ -137,6 +137,7 @@ class Sink(palm.Connector):
             self._rows += [row for row in rows if row[:2] not in [known[:2] for known in self._rows]]
 
     def _rows_of(self, output: palm.Output) -> list[tuple]:
+        assert self._stream.is_windowed or output.types["deletes"] == "bool", "the source's types are lost"
         if self.name == "picky" and any(self._stream.fails("sink", json.loads(one)["key"]) for one in output.payloads):
             raise ResultRejected("no")
         return list(zip(output.ids, output.payloads, output.ranks or [0] * len(output), strict=True))
@@ -160,6 +161,12 @@ class Stream:
         self.failing = [place for place in [*route, "time", "sink"] if rng.random() < 0.6]
         self.slow = rng.sample([*route, "time" if self.is_windowed else "key"], 2)
         self.judge = Judge([stage for stage in route if stage != "plain.report"], window, self.partitions, self.fails)
+        self.options = {
+            "keep": 1000,
+            "session": name,
+            "headers": {"job": name},
+            "deadline": rng.choice([None] * 4 + [60]),
+        }
         self.salt, self.offered, self.is_complete = rng.random(), 0, False
         self.quiet: set[int | None] = set()
         """The partitions that the source reports as read to their end."""
@@ -171,7 +178,7 @@ class Stream:
         RUNNING[:] = [self]
 
     def run(self, client: Any) -> Any:
-        return client.run(self.name, Source(self), self.route, into=[self.other, self.picky])
+        return client.run(self.name, Source(self), self.route, into=[self.other, self.picky], **self.options)
 
     def fails(self, place: str, name: str) -> bool:
         return place in self.failing and Random(f"{self.salt} {place} {name}").random() < 0.3
@@ -182,7 +189,7 @@ class Stream:
     def on_call(self, place: str, event: dict, message: Any) -> None:
         name = event["name"]
         assert self.ids.setdefault((place, name), message.id) == message.id, "an event has changed its id"
-        assert message.record == record_of(event)
+        assert (message.record, message.session, message.headers) == (record_of(event), self.name, {"job": self.name})
         is_failing = self.fails(place, name)
         if place in ("plain.split", "plain.check", "keyed.update") and not is_failing:
             self.calls[place, name] += 1
@@ -279,6 +286,9 @@ class Stream:
         assert [outcome.sequence for outcome in failures if outcome.sequence is not None] == failed
         rejected = [self.decode(outcome.payload) for outcome in failures if outcome.sequence is None]
         assert self._summary_of(rejected) == self._summary_of(judge.rejected)
+        kept = "palm_rejected_results JOIN palm_jobs ON job = palm_jobs.id WHERE name = ? AND sequence IS NOT NULL"
+        [(kept_count,)] = self.supervisor.query(f"SELECT count(*) FROM {kept}", self.name)
+        assert kept_count == sum(bool(message.rejected) for message in judge.messages), "written results are still kept"
         expected = [
             (sequence, one.stage, one.event["name"], one.is_late)
             for sequence, message in enumerate(judge.messages)
