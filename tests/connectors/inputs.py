@@ -107,7 +107,8 @@ class Folder(Input):
 
     def __init__(self, rng: Random, root: Path) -> None:
         super().__init__(rng)
-        self.root, self.clock = root / uuid.uuid4().hex, count(1_000_000_000)
+        self.root = root / uuid.uuid4().hex
+        self.clock = count(int(time.time()) + 86_400)  # ahead of the files' ctime, which counts too and cannot be set
         self.formats = rng.sample(["csv", "csv", "tsv", "jsonl", "txt", "parquet", "bin"], rng.randint(1, 3))
         self.compression = rng.choice(["", "", "", ".zip", *COMPRESSORS])
         self.encoding, self.newline = rng.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"]), rng.choice(["\n", "\r\n"])
