@@ -126,7 +126,7 @@ def django6(session: nox.Session) -> None:
 def newest(session: nox.Session) -> None:
     """Run the tests with the newest version of every dependency, as a user would get them, instead of the lock file."""
     session.install("--upgrade", "--editable", ".[dev]")
-    session.run("pytest", *(session.posargs or ("--numprocesses=6", "-m", "not long")))
+    session.run("pytest", *(session.posargs or ("--numprocesses=5", "-m", "not long")))
 
 
 @nox.session

@@ -16,11 +16,11 @@ pip=(.venv/bin/pip install --quiet --disable-pip-version-check)
 locked=(--requirement requirements.lock --editable '.[dev]')
 .venv/bin/uv pip install --quiet --python .venv --build-constraint requirements.lock "${locked[@]}" 2>/dev/null ||
   "${pip[@]}" "${locked[@]}"
-# By default, run six workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
+# By default, run five workers on two cores, since many tests wait for processes, leases and timeouts. Tests marked
 # `long` are left to `nox -s whole`. The two plugins would slow down every test, and none here needs them. Any arguments
 # replace these defaults.
 if [ $# -eq 0 ]; then
-  set -- --numprocesses=6 -m "not long" -p no:anyio -p no:django
+  set -- --numprocesses=5 -m "not long" -p no:anyio -p no:django
   # mypy is the longest single step in a new checkout, so fill its cache from the start.
   .venv/bin/python -c 'from tests.support.type_check import run_mypy; run_mypy()' &
 fi

@@ -13,12 +13,13 @@ import pytest
 from bench import table
 from bench.__main__ import NAMES, main
 from tests.support import forked
+from tests.support.examples import sampled
 from tests.support.tools import MACHINE_PATH
 
 QUICK = ("call", "csv_job", "sim")
 
 
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", sampled(QUICK, in_ci=["call"]))
 def test_quick_benchmark_gives_the_figures_of_its_rows(name: str, monkeypatch, capsys) -> None:
     """Its processes are forked, because new interpreters would take most of the time."""
     monkeypatch.setattr("bench.processes.subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked.Popen}))

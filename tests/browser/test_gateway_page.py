@@ -128,6 +128,7 @@ def test_dead_letters_are_text(opened: Open, served: Served) -> None:
     assert shown.evaluate("window.pwned") is None
 
 
+@pytest.mark.long
 def test_dead_letters_are_replayed_and_purged(opened: Open, served: Served) -> None:
     """Delivered and purged letters are removed. One that fails again stays."""
     store = DeadLetterStore(os.environ["PALM_DLQ"], "palm")

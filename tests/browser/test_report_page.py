@@ -23,7 +23,6 @@ from palm.sim.history import Entry, EntryKind, History, Interval
 from palm.wire.codec import Codec
 from tests.browser.conftest import listening
 from tests.support.cluster import wait_until
-from tests.support.examples import sampled
 
 ROOT = Path(__file__).parents[2]
 REPLAY = "palm simulate troubled.yaml --seed 7"
@@ -261,9 +260,8 @@ def test_tags_in_names_and_reasons_are_text(
     assert shown.evaluate("window.pwned") is None and shown.locator("img").count() == 0
 
 
-@pytest.mark.parametrize(
-    ("width", "scheme"), sampled(product([390, 1280, 1920], ["light", "dark"]), in_ci=[(1280, "light")])
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("width", "scheme"), list(product([390, 1280, 1920], ["light", "dark"])))
 def test_page_is_readable_at_every_width(opened: Open, report: str, width: int, scheme: str) -> None:
     """Nothing overflows sideways, text has a contrast of at least 4.5:1, and the canvases are not empty."""
     shown = opened(report, width=width, scheme=scheme)

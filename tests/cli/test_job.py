@@ -135,6 +135,7 @@ def test_full_disk_fails_the_job_with_one_line(letters: Cluster) -> None:
     assert b"palm job: /dev/full: No space left on device" in completed.stderr
 
 
+@pytest.mark.long
 def test_closed_stdout_ends_the_job_quietly(letters: Cluster) -> None:
     """`palm job ... | head` prints no traceback."""
     with piped(letters, "letters.echo") as job:

@@ -124,6 +124,7 @@ run_server(Stuck, "stuck")
 """
 
 
+@pytest.mark.long
 def test_ps_distinguishes_stuck_from_unreachable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A stuck process answers ZeroMQ's own heartbeats, but nothing that needs Python."""
     script = tmp_path / "stuck.py"

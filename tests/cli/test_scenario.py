@@ -28,6 +28,7 @@ def load(text: str) -> Any:
     return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
 
 
+@pytest.mark.long
 def test_every_scenario_in_the_repository_is_valid(capsys: pytest.CaptureFixture[str]) -> None:
     """The command prints one summary line per file."""
     assert main(["scenario", "check", *map(str, FILES)]) == 0

@@ -205,6 +205,7 @@ CRASH = """script:
 """
 
 
+@pytest.mark.long
 def test_broken_sweep_ends_with_the_smallest_failing_scenario(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The output summarizes it and names a file that fails the same way. `--no-shrink` omits both."""
     small.write_text(

@@ -89,6 +89,7 @@ def numbers() -> Iterator[bytes]:
     return (b"%d" % number for number in range(10**9))
 
 
+@pytest.mark.sample("plain")
 @pytest.mark.parametrize("text", [SYNC, ASYNC], ids=["plain", "async"])
 def test_program_that_exits_after_submit_sends_every_message(
     letters: Cluster, client: Client, tmp_path: Path, text: str

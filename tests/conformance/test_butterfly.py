@@ -120,6 +120,7 @@ def test_message_that_kills_its_workers_is_dead_lettered(make_world: MakeWorld) 
         assert results.count(b"1") == 100
 
 
+@pytest.mark.long
 def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> None:
     """The registry is killed during a job, stays down for longer than a lease, and restarts empty."""
     over = threading.Event()

@@ -109,6 +109,7 @@ def test_a_slow_nested_call_is_the_bottleneck_of_its_caller() -> None:
     assert bottlenecks(page) == ["b.slow"]
 
 
+@pytest.mark.long
 def test_a_nested_call_starts_at_the_function_that_made_it() -> None:
     """Another function of the calling server is busier."""
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:

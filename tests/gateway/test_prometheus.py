@@ -77,6 +77,7 @@ def test_failed_task_raises_the_alert_although_the_count_of_failed_tasks_stays_l
     assert_on_scrapes(tmp_path, scrapes[1] | level, scrapes[2] | level, firing, {"29m": 0, "32m": 1, "50m": 0})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("timeout_s", [60, 0.3])
 def test_http_call_wakes_a_server_without_pods_even_if_it_gives_up(timeout_s: float, tmp_path: Path) -> None:
     query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
@@ -92,6 +93,7 @@ def test_http_call_wakes_a_server_without_pods_even_if_it_gives_up(timeout_s: fl
     assert_on_scrapes(tmp_path, before, after, f"({query}) > bool 0", {"29m": 0, "31m": 1, "50m": int(timeout_s > 1)})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", ["", "?key=account"])
 def test_enqueued_task_wakes_a_server_without_pods(options: str, tmp_path: Path) -> None:
     query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]

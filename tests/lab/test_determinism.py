@@ -28,7 +28,7 @@ ORDER_SENSITIVE = (
     "store/newcomer",
 )
 """One scenario for each order-sensitive part of PALM. `nox -s sweep` runs all scenarios under the guard."""
-FOR_CI = ("chaos/two-stages", "secure/leaders")
+FOR_CI = ("chaos/two-stages",)
 
 SERVERS = """
 import ctypes

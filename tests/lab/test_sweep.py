@@ -59,6 +59,7 @@ def test_coverage_is_counted_per_scenario():
     assert str(coverage).startswith("2 pairs (server, event, fault); run more seeds to estimate how many remain")
 
 
+@pytest.mark.long
 def test_parallel_sweep_gives_the_same_traces_in_the_same_order():
     """A run depends only on its seed."""
     tasks = [SweepTask(SHORT, seed) for seed in (3, 4, 5)]

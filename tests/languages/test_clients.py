@@ -30,6 +30,8 @@ from tests.support.cluster import LETTERS, Cluster, cluster
 from tests.support.etcd import make_certificates
 from tests.support.tools import require
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 FERRY = str(ROOT / "tests/gateway/ferry.py")
@@ -253,7 +255,6 @@ def test_example_calls_a_python_server(language: str, request: pytest.FixtureReq
     assert (sorted(ended.stdout.splitlines()), ended.stderr) == (["0 TWO!", "1 BOATS!", "HARBOUR!"], "")
 
 
-@pytest.mark.sample("another")
 @pytest.mark.parametrize("successor", ["another", "the same again"])
 def test_killed_gateway_loses_and_duplicates_no_result(
     java: CallerProcess, node: CallerProcess, served: Cluster, one: Served, successor: str

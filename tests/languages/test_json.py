@@ -17,7 +17,8 @@ from palm.payloads.codecs import encode_value
 from tests.languages.conftest import JAVA_COMMAND
 from tests.languages.generated_values import Generator, paths_in, replaced
 from tests.languages.test_typed import assert_rejected, simulated_client
-from tests.support.examples import sampled
+
+pytestmark = pytest.mark.long
 
 KEYED = ("byText", "byNumber", "byId", "keyed")
 OPTIONAL = ("note", "next")
@@ -34,7 +35,7 @@ def echo(client: Client, function: str, value: Any) -> Any:
     return json.loads(client.call(f"values.{function}", value))
 
 
-@pytest.mark.parametrize("function", sampled(["all", "bean"], in_ci=["all"]))
+@pytest.mark.parametrize("function", ["all", "bean"])
 def test_generated_values_come_back_with_the_bytes_that_python_writes(client: Client, function: str) -> None:
     generate = getattr(Generator(1), function)
     payloads = [encode_value(generate()) for _ in range(200)]
@@ -42,7 +43,7 @@ def test_generated_values_come_back_with_the_bytes_that_python_writes(client: Cl
         assert received.split(b",") == sent.split(b",")
 
 
-@pytest.mark.parametrize("function", sampled(["all", "bean"], in_ci=["bean"]))
+@pytest.mark.parametrize("function", ["all", "bean"])
 def test_every_wrong_or_missing_part_is_rejected_with_its_location(client: Client, function: str) -> None:
     """Each kind of part is replaced by null and by each other JSON type, and each field is left out."""
     generate, cases = getattr(Generator(2), function), {}
@@ -173,7 +174,6 @@ def test_inherited_generic_types_are_those_that_the_server_chose(client: Client)
     assert_rejected(client, "values.classes", arguments | {"list": ["x"]}, "expected a UUID at $.list[0]")
 
 
-@pytest.mark.long
 def test_users_mapper_decides_names_and_strictness_but_not_the_form_of_bytes(client: Client) -> None:
     price = pydantic.create_model("Price", net_amount=(Decimal, ...), receipt=(bytes, ...))
     sent = price(net_amount=Decimal("1.5"), receipt=b"abcd")

@@ -27,6 +27,8 @@ from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).parent
 ORDER = {"item": 'a"\\\n\x01ñ😀', "prices": [1.5, -0.25], "stock": {"tar": 2**53 - 1}, "next": None}
 
@@ -67,7 +69,6 @@ def check_batch_with_a_bad_payload(client: Client) -> None:
     assert results == [b"[5,0]", b"[7,2]", b"[8,3]"]
 
 
-@pytest.mark.long
 def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> None:
     """The reducer's typed `key` function rejects the bad payload before it can fail a merge."""
     with simulated_client(program, "concat") as client:
@@ -78,7 +79,6 @@ def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> No
         assert client.call("squares.square", [1, 2, 3]) == b"[1,4,9]"
 
 
-@pytest.mark.long
 def test_branches_carry_typed_values(program: list[str]) -> None:
     with simulate(simulated([*program, "fork"]), name="fork", seed=7) as sim:
         sim.serve(simulated([*program, "meet"]), name="meet")
@@ -93,7 +93,6 @@ def served() -> Iterator[Served]:
         yield gateway(made)
 
 
-@pytest.mark.long
 def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str], served: Served) -> None:
     shop = served.cluster.serve(script=f"exec: {shlex.join(program)} shop")
     try:
@@ -191,7 +190,6 @@ class TestJavaServer(ShopTests):
         assert client.call("shop.generic", "x") == b"x!"
 
 
-@pytest.mark.long
 @JAVA
 def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str]) -> None:
     with pytest.raises(BadRequest) as caught:
@@ -209,7 +207,6 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
 
 
-@pytest.mark.long
 def test_java_server_is_found_through_subclasses_interfaces_and_proxies(classes: str) -> None:
     found = subprocess.check_output([*JAVA_COMMAND, "-cp", classes, "io.palm.Discovery"], text=True)
     assert found.splitlines() == [

@@ -32,6 +32,7 @@ def test_kill_tears_pairs_written_in_two_batches(tmp_path: Path) -> None:
     assert ran.returncode == 1 and "a torn pair" in ran.stderr
 
 
+@pytest.mark.long
 def test_kill_during_a_large_batch_tears_nothing(tmp_path: Path) -> None:
     """A large batch uses many transactions and replaces the database file."""
     ran = kill(tmp_path, times := 160 if ALL else 20, "large")

@@ -53,6 +53,7 @@ class Slow(palm.RegisteredServer):
 """
 
 
+@pytest.mark.sample("load()-143")
 @pytest.mark.parametrize(("hook", "code"), [("load()", 143), ("def on_start(self): load()", 0)])
 def test_sigterm_ends_pid_1_while_it_is_loading(hook: str, code: int, tmp_path: Path) -> None:
     """The kernel would ignore the signal until the server has started, which may take minutes."""

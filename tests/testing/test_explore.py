@@ -274,6 +274,7 @@ def test_a_pass_names_the_source_lines_that_got_no_fault() -> None:
         explore(budget_s=1e-6)(lambda sim: sim.serve(ManyLines, name="w") and sim.client().call("w.write", "a"))()
 
 
+@pytest.mark.long
 def test_faults_that_a_later_run_does_not_reach_are_not_counted(capsys: pytest.CaptureFixture[str]) -> None:
     runs = []
 

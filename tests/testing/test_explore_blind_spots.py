@@ -191,6 +191,7 @@ def test_kafka_clients_are_refused(module, name):
     assert "Kafka is not simulated" in failure_of(calling(lambda: getattr(kafka, name)())[1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["KafkaProducer", "KafkaConsumer", "KafkaAdminClient"])
 def test_clients_of_kafka_python_are_refused(name):
     kafka = pytest.importorskip("kafka")
@@ -292,6 +293,7 @@ def test_a_message_arrives_while_a_background_thread_is_held_up():
     assert "in a background thread or task that `a` had started" in text and "while it handled" not in text
 
 
+@pytest.mark.long
 def test_a_call_that_only_observes_held_up_work_is_not_a_failure():
     @explore(budget_s=60, faults=["delay"], pairs=False)
     def test(sim):

@@ -202,6 +202,7 @@ def test_nap(sim):
 """
 
 
+@pytest.mark.long
 def test_coverage_includes_the_lines_after_a_function_has_blocked(tmp_path: Path) -> None:
     (tmp_path / "test_nap.py").write_text(SLEEPER)
     output = command(tmp_path, "pytest -p pytest_cov --cov=test_nap").stdout

@@ -170,6 +170,7 @@ def test_shared(sim):
 PLUGIN = "import state\nCALLS = []\nstate.PLUGINS['plugin'] = []\n"
 
 
+@pytest.mark.sample("test_private", "test_shared")
 @pytest.mark.filterwarnings("ignore:no fault touched a message")
 @pytest.mark.parametrize("test", ["test_private", "test_generator", "test_locks", "test_shared"])
 def test_module_state(test, tmp_path, monkeypatch):
