@@ -31,7 +31,7 @@ from palm.testing.explorer.runner import Run
 from palm.testing.explorer.search import Candidate, Coverage, Search, is_midway
 
 PAUSE_MS = 8_000
-FAULTS_PER_RANK, DELAYS_PER_RANK = 10, 24
+FAULTS_PER_RANK, DELAYS_PER_RANK, ONE_INSTANCE_RUNS_PER_RANK = 10, 24, 3
 """After this many runs, a workload has the same priority as an untried one of the next rank."""
 PROBING_SHARE = 0.35
 """The share of the runs that may look for new states while required runs are waiting."""
@@ -235,7 +235,10 @@ class Checker:
         if not is_required:
             self._unfinished.discard(item)
         if is_required is not None:
-            priority = turn.priority + 1 / (FAULTS_PER_RANK if item.has_faults else DELAYS_PER_RANK)
+            runs_per_rank = FAULTS_PER_RANK if item.has_faults else DELAYS_PER_RANK
+            if item.workload.shares_instance:  # its delays mostly repeat those of two instances
+                runs_per_rank = ONE_INSTANCE_RUNS_PER_RANK
+            priority = turn.priority + 1 / runs_per_rank
             heappush(self._queue, turn._replace(is_optional=not is_required, priority=priority))
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
