@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.users_project import ROOT, command
 
 _BLOCK = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
 
 
+@pytest.mark.long
 def test_each_command_prints_what_the_tutorial_shows(tmp_path: Path) -> None:
     """`...` in the tutorial stands for any text. A passing test gets a smaller budget than the reader's."""
     blocks = _BLOCK.findall((ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8"))

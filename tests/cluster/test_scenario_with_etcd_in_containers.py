@@ -18,6 +18,7 @@ pytestmark = pytest.mark.containers
 SCENARIO = Path(__file__).with_name("registry_in_containers.yaml")
 
 
+@pytest.mark.long
 def test_scenario_passes_while_etcd_containers_are_killed_and_paused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -37,6 +37,8 @@ from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wai
 from tests.support.forking_cluster import children_of, forking_cluster
 from tests.support.tools import require
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 
@@ -52,11 +54,7 @@ class Language(NamedTuple):
     """The type of exception that the functions raise."""
 
 
-LONG_PYTHON, LONG_JAVA = (pytest.param(name, marks=pytest.mark.long) for name in ("python", "java"))
-"""Node starts fastest, so it is the sample. test_behaviours.py starts every language as a server and as a client."""
-
-
-@pytest.fixture(scope="module", params=[LONG_PYTHON, LONG_JAVA, "node"])
+@pytest.fixture(scope="module", params=["python", "java", "node"])
 def language(request: pytest.FixtureRequest) -> Language:
     if request.param == "python":
         return Language(str(HERE / "odd.py"), f"{HERE / 'kinds.py'}:{{}}", HERE / "odd.py", "python", "ValueError")
@@ -71,7 +69,7 @@ def language(request: pytest.FixtureRequest) -> Language:
     )
 
 
-PYTHON_AND_NODE = pytest.mark.parametrize("language", [LONG_PYTHON, "node"], indirect=True, scope="module")
+PYTHON_AND_NODE = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
 """Each Java server takes two processes, so test_simulated.py covers Java's server kinds in the simulator."""
 
 
@@ -313,7 +311,6 @@ def test_drain_closes_the_server_and_leaves_no_process(served: Served, client: C
     wait_gone(processes)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("language", ["java", "node"], indirect=True, scope="module")
 def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) -> None:
     """The instance is stopped between its function's read and write, and continues after the job has ended."""

@@ -24,7 +24,7 @@ from tests.support.rare_states import reach
 
 OLDER, NEWER = "b3be1ae2", "c0e285a0"
 SEEDS = range(20 if ALL else 1)
-CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (2, 4)
+CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (2, 12)
 
 BLOCKING_FORMS = ["plain", "threaded", "retried", "child", "batch", "generator", "child generator"]
 ASYNC_FORMS = ["async", "async limited", "async batch", "async generator"]
@@ -274,6 +274,7 @@ def test_functions_whose_callers_leave_behave_as_released(seed: int, run_folder:
     compare(RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)], run_folder, judge_calls)
 
 
+@pytest.mark.long
 @pytest.mark.reaches(accepted.POISON_IS_DEAD_LETTERED.name, accepted.REDUCER_FAILS_KEY.name)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_jobs_with_bad_and_poison_messages_behave_as_released(seed: int, run_folder: Path) -> None:
