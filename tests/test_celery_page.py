@@ -233,4 +233,4 @@ def shows_progress_while_running(reader, code):
     reader.serve(f"{code}; time.sleep(20)")
     task = reader.enqueue("", "work.run", {})
     reader.sim.run(5)
-    assert (task.state, reader.client.store("work").get(task.id)) == ("running", b"50%")
+    assert (task.state, task.info().progress) == ("running", 50)
