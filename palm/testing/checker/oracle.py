@@ -221,7 +221,7 @@ class Oracle:
         steps = [step for one in self._plain for step in one.effects if step.kind == "redis"]
         for key in sorted({key for step in steps for key in _BY_POSITION.findall(step.description)}):
             actual, *serial = (self._list_at(key, one) for one in (trial, *self._serial))
-            if actual not in serial:
+            if actual.fields and actual not in serial:  # the list may have expired
                 return Verdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
         return None
 
