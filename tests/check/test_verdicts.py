@@ -13,7 +13,7 @@ def long(*values):
     ("server", "kind", "runs"),
     [
         ("LostMail", "lost effect", 26),
-        long("BrokenReference", "race", 16),
+        long("BrokenReference", "race", 24),
         long("RaisesWhenRedelivered", "new exception", 40),
         long("StuckLock", "hang", 30),
         long("TokenUsedTwice", "race", 100),
