@@ -7,8 +7,8 @@ therefore handles the tables like those of any other reduction.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping
-from operator import attrgetter
+from collections.abc import Callable, Mapping
+from types import GenericAlias
 from typing import Any, get_args
 
 import msgspec
@@ -40,11 +40,12 @@ class PairCodec:
         self._has_plain_keys = bool(self.key.scalars) and float not in self.key.scalars  # 0.0 equals -0.0
         self._number_bytes = _number_bytes(value_hint) if self.value.scalars else 0
         self._scalars = self.key.scalars | self.value.scalars
-        self._plain_decoder: Any = None
         # In a text that has both, the strings that need a mark cannot be told from the others.
-        if self._has_plain_keys and self.value.scalars and not {bytes, str} <= self._scalars:
-            fields = [("key", key_hint), ("value", value_hint)]
-            self._plain_decoder = msgspec.json.Decoder(msgspec.defstruct("Pair", fields, array_like=True, gc=False))
+        self._is_plain = self._has_plain_keys and bool(self.value.scalars) and not {bytes, str} <= self._scalars
+        self.decode: Callable[[bytes], tuple[Any, Any]] = self._decode_any
+        """Returns the key and the value of an encoded pair. The key can only be encoded again, and not compared."""
+        if self._is_plain:
+            self.decode = msgspec.json.Decoder(GenericAlias(tuple, (key_hint, value_hint))).decode
 
     # -- from `map` ---------------------------------------------------------------------------------------------------
 
@@ -107,7 +108,7 @@ class PairCodec:
 
     def encode_plain(self, keys: list[Any], values: list[Any]) -> list[bytes] | None:
         """Encode all pairs at once, or return None if they must go through `encode`."""
-        if self._plain_decoder is None or not self.value.is_plain(values):
+        if not self._is_plain or not self.value.is_plain(values):
             return None
         lines = _JSON.encode_lines(zip(keys, values, strict=True))
         if bytes in self._scalars:
@@ -126,20 +127,12 @@ class PairCodec:
     def _encode_key(self, key: Any) -> bytes:
         return key.encoded if type(key) is EncodedKey else self.key.codec.encode(key)
 
-    def decode(self, pairs: list[bytes]) -> tuple[list[Any], list[Any]]:
-        """Return the keys and the values of encoded pairs. The keys can only be encoded again, and not compared."""
-        if self._plain_decoder is not None:
-            rows = self._plain_decoder.decode_lines(b"\n".join(pairs))
-            return list(map(attrgetter("key"), rows)), list(map(attrgetter("value"), rows))
-        decoded = list(map(self._decode_one, pairs))
-        return [EncodedKey(key, "") for key, _ in decoded], [value for _, value in decoded]
-
-    def _decode_one(self, pair: bytes) -> tuple[bytes, Any]:
+    def _decode_any(self, pair: bytes) -> tuple[EncodedKey, Any]:
         if self._is_pickled:
             key, value = self.value.codec.decode(pair)
-            return pickle.dumps(key), value
+            return EncodedKey(pickle.dumps(key), ""), value
         comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
-        return pair[1:comma], self.value.codec.decode(pair[comma + 1 : -1])
+        return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
 
 
 def _number_bytes(hint: Any) -> int:

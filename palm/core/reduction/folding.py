@@ -12,8 +12,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from itertools import compress, count, islice
-from operator import eq, not_
-from typing import Any, Callable, NamedTuple, Sequence
+from operator import eq, lt, not_
+from typing import Any, Callable, Iterator, NamedTuple, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinResult, Zip
@@ -217,43 +217,45 @@ class Folding:
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> Table:
-    """Merge several partial results into one table, as described for `merge_entries`."""
-    return tables.compress(merge_entries(tables, function, failed, bytes))
-
-
-def merge_entries(
-    tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes], convert: Callable[[Any], Any]
-) -> list[bool]:
-    """Merge each key's entries into the first of them, and return which entries those are. `tables` has the entries of
-    several partial results, concatenated in order. A result whose type differs from the arguments' goes to `convert`.
+    """Merge several partial results into one table. `tables` has their entries, concatenated in order, and is modified.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
     encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
     """
-    keys, values, firsts, has_failed = tables.keys, tables.values, tables.firsts, tables.failed
-    earliest: dict[bytes | str, int] = {}
-    targets = list(map(earliest.setdefault, tables.groups(), count()))
-    is_earliest = list(map(eq, targets, count()))
-    # Failures come first, because the values on both sides of a failed entry are not adjacent.
-    for index in compress(count(), has_failed):
-        if not has_failed[target := targets[index]]:
-            values[target], has_failed[target] = values[index], True
-    for target, value, first in compress(zip(targets, values, firsts, strict=True), map(not_, is_earliest)):
-        if first < firsts[target]:
-            firsts[target] = first
+    keys, values, has_failed = tables.keys, tables.values, tables.failed
+    is_earliest, later_entries = start_merging(tables)
+    for target, value in later_entries:
         if has_failed[target]:
             continue
         try:
             is_interruptible = True  # see `signal_guard`
-            combined = function(values[target], value)
-            values[target] = combined if type(combined) is type(value) else convert(combined)
+            values[target] = function(values[target], value)
             is_interruptible = False
         except KeyboardInterrupt:  # as in `Folding.add`
             raise
         except BaseException as error:  # as in `Folding.add`
             is_interruptible = False  # noqa: F841  # read from the stack
             values[target], has_failed[target] = failed(UserCodeError(keys[target], error), keys[target]), True
-    return is_earliest
+    return tables.compress(is_earliest)
+
+
+def start_merging(tables: Table) -> tuple[list[bool], Iterator[tuple[int, bytes]]]:
+    """Prepare concatenated tables for merging each key's entries into the earliest of them, called the *target*.
+
+    Returns whether each entry is a target, and the target's index and the value of each other entry. The target of a
+    key with any failed entry is marked as failed, because the values on both sides of a failure are not adjacent.
+    """
+    values, firsts, has_failed = tables.values, tables.firsts, tables.failed
+    earliest: dict[bytes | str, int] = {}
+    targets = list(map(earliest.setdefault, tables.groups(), count()))
+    is_before_target = map(lt, firsts, map(firsts.__getitem__, targets))  # failed entries are decoded last
+    for index in compress(count(), is_before_target):
+        firsts[targets[index]] = firsts[index]
+    for index in compress(count(), has_failed):
+        if not has_failed[target := targets[index]]:
+            values[target], has_failed[target] = values[index], True
+    is_earliest = list(map(eq, targets, count()))
+    return is_earliest, compress(zip(targets, values, strict=True), map(not_, is_earliest))
 
 
 class PartsJoin(Zip):

@@ -7,13 +7,13 @@ codec when `map` produces it. From then on only the fold refers to it, and the f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import compress, islice, repeat
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice, repeat
 from sys import getrefcount
 from typing import Any
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
-from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserCodeError, merge_entries
+from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserCodeError, start_merging
 from palm.core.reduction.tables import Table, scatter
 from palm.errors import BadFrame
 from palm.payloads.pair_field import BadPair
@@ -142,19 +142,47 @@ class MapFolding:
         return join_partitions(list(map(encode_table, with_pairs)))
 
     def merge(self, tables: Table, failed: KeyFailed) -> Table:
-        """Merge concatenated tables, whose failed entries come last, into one. `tables` is modified."""
-        count = tables.failed.count(False)
-        try:
-            keys, tables.values[:count] = self._codec.decode(tables.values[:count])
-        except Exception as error:  # a type's own validators can raise anything
-            raise BadFrame(f"a partial result does not have the types of this worker's hints: {error}") from error
-        keys += tables.keys[count:]
+        """Merge concatenated tables into one, like `fold_tables`. A key with a single entry is not even decoded."""
+        is_earliest, later_entries = start_merging(tables)
+        keys, values = self._combine(tables, later_entries, failed)
+        encoded_keys = list(map(tables.keys.__getitem__, values))
+        combined = Table(encoded_keys, list(values.values()), failed=list(map(tables.failed.__getitem__, values)))
+        combined = self._with_encoded_pairs(combined, keys, failed)
+        for target, pair, is_refused in zip(values, combined.values, combined.failed, strict=True):
+            if not tables.failed[target]:
+                tables.values[target], tables.failed[target] = pair, is_refused
+        return tables.compress(is_earliest)
 
-        def on_error(user_error: UserCodeError, key: bytes) -> bytes:
-            return failed(UserCodeError(key, _refusal_for(user_error.error)), key)
-
-        is_merged = merge_entries(tables, self._function, on_error, self._codec.value.copy)
-        return self._with_encoded_pairs(tables.compress(is_merged), list(compress(keys, is_merged)), failed)
+    def _combine(
+        self, tables: Table, later_entries: Iterator[tuple[int, bytes]], failed: KeyFailed
+    ) -> tuple[list[Any], dict[int, Any]]:
+        """Return the repeated keys, and their combined values by target. Failures are recorded in `tables`."""
+        function, decode, has_failed = self._function, self._codec.decode, tables.failed
+        keys: list[Any] = []
+        values: dict[int, Any] = {}
+        for target, pair in later_entries:
+            if has_failed[target]:
+                continue
+            try:
+                key, value = decode(pair)
+                if target not in values:
+                    keys.append(key)
+                    _, values[target] = decode(tables.values[target])
+            except Exception as error:  # a type's own validators can raise anything
+                raise BadFrame(f"a partial result does not have the types of this worker's hints: {error}") from error
+            try:
+                is_interruptible = True  # see `signal_guard`
+                combined = function(values[target], value)
+                values[target] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
+                is_interruptible = False
+            except KeyboardInterrupt:  # as in `_pairs_of`
+                raise
+            except BaseException as error:  # as in `_fold`
+                is_interruptible = False  # noqa: F841  # read from the stack
+                encoded_key = tables.keys[target]
+                tables.values[target] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                has_failed[target] = True
+        return keys, values
 
     def _with_encoded_pairs(self, table: Table, keys: list[Any], failed: KeyFailed) -> Table:
         """Replace each value in the table with its encoded pair, or with an error if it is refused."""
