@@ -17,7 +17,7 @@ import pytest
 from palm.journal.pool import PooledJournal
 from palm.ports.journal import Journal
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
-from palm.tasks.django_rates import Rates
+from palm.tasks.django_rates import CATCH_UP_S, Rates
 from palm.tasks.requests import NewTask, request_for
 from palm.tasks.roster import Roster
 from palm.tasks.schedules import Schedules, next_schedule_at
@@ -190,8 +190,9 @@ def test_workers_with_a_backlog_start_tasks_at_their_rate(journal: Journal, seed
         for id in workers:
             Roster("django", id, "").beat(tx, [], {}, [], {})
         Roster("other", "other", "").beat(tx, [], {}, [], {})
-    for _ in range(round(9 / poll_s)):
-        Clock.now += poll_s
+    idle_step = rng.randrange(50)
+    for step in range(round(7 / poll_s)):
+        Clock.now += 2 if step == idle_step else poll_s  # unused time is not saved up for a burst
         if rng.random() < 0.03:  # a restart
             workers[rng.choice(list(workers))] = Rates("django")
         with transaction(journal) as tx:
@@ -200,4 +201,5 @@ def test_workers_with_a_backlog_start_tasks_at_their_rate(journal: Journal, seed
                     if worker.next_start(tx, name, rate) <= tx.now and worker.spend(tx, name, rate):
                         starts[name].append(tx.now)
     for name, rate in rates.items():
-        assert {later - earlier for earlier, later in pairwise(starts[name])} == {1 / rate}
+        *gaps, _ = sorted(later - earlier for earlier, later in pairwise(starts[name]))
+        assert 1 / rate - CATCH_UP_S <= gaps[0] and gaps[-1] == 1 / rate

@@ -61,15 +61,15 @@ OPTIONS = {
     "headers": [{"owner": "ann"}],
 }
 ENDINGS = ["return", "return once", "split", "nothing", "raise", "time out", "retry", "wait", "crash", "undo"]
-USUAL_STEPS = ["enqueue", "end_claims"] * 2 + ["claim"] * 3 + ["wait", "replay", "release_suspects", "follow_task"]
+USUAL_STEPS = ["enqueue", "end_claims"] * 2 + ["claim"] * 3 + ["wait", "replay", "release_suspects", "follow_new_task"]
 OPTIONAL_STEPS = [
     *("cancel", "cancel_all", "delete", "replay_failed", "pause_or_resume", "set_schedule", "set_progress"),
-    *("enqueue_for_one_key", "enqueue_dependents"),
+    *("enqueue_for_one_key", "enqueue_dependents", "run_batch"),
     *("overtake_claim", "end_stale_claim", "replace_dispatcher", "crash_repeatedly", "recall_and_move"),
 ]
 TICK_S = 1 / 64
 """Times are multiples of this, so that they are exact, and can fall on a deadline."""
-SCHEDULE_S, RETRY_S = 10, 4
+SCHEDULE_S = 10
 
 
 class NotifyingJournal:
@@ -135,9 +135,10 @@ class Namespace:
                 "enqueue": unfinished < 7,
                 "enqueue_for_one_key": unfinished < 6,
                 "enqueue_dependents": 0 < unfinished < 7,
+                "run_batch": unfinished < 6,
                 "claim": states["ready"],
                 "crash_repeatedly": states["ready"],
-                "follow_task": states["ready"],
+                "follow_new_task": unfinished < 9,
                 "end_claims": self.held,
                 "overtake_claim": states["running"],
                 "set_progress": self.held,
@@ -158,13 +159,16 @@ class Namespace:
 
     def enqueue_for_one_key(self) -> None:
         """Queue tasks with limits behind one without, so that several can be unblocked at once."""
-        for limit in None, *self.rng.choices([2, 3, 3], k=3):
-            self.enqueue(key="k", limit=limit, **self.rng.choice([{}, {}, {"delay": 4}, {"unique": "u"}, {"after": 1}]))
+        routes, rates, key = self.routes, self.option_rates, f"key {next(self.numbers)}"
+        self.routes, self.option_rates = routes[:1], {}
+        differences = [{}, {}, {"delay": 4}, {"delay": 12}, {"unique": key}, {"after": 1}, {"priority": 5}]
+        for limit in None, *self.rng.choices([2, 3, 3], k=2):
+            self.enqueue(key=key, limit=limit, **self.rng.choice(differences))
             self.check()
-        first = next((task for task in self.plain.tasks if task.key == "k" and task.is_unfinished), None)
-        if first and self.rng.random() < 0.7:
-            self.table.cancel(first.id)
-            self.plain.cancel(first)
+        self.routes, self.option_rates = routes, rates
+        for task in [task for task in self.plain.tasks if task.key == key and task.limit is None][::-1]:
+            self.cancel(task)
+            self.check()
 
     def enqueue_dependents(self) -> None:
         for parents in 1, 2:
@@ -181,7 +185,7 @@ class Namespace:
         parents = list(dict.fromkeys(filter(None, picked)))
         route, delay = rng.choice(self.routes), options.get("delay", 0)
         due_at = now + max(0, delay.total_seconds() if isinstance(delay, timedelta) else delay)
-        start_by = now + options["expires"] if "expires" in options else None
+        start_by = now + options["expires"] if options.get("expires") is not None else None
         if rng.random() < 0.3:  # the same times as datetimes
             options |= {"delay": None, "at": datetime.fromtimestamp(due_at, UTC)}
             options["expires"] = start_by and datetime.fromtimestamp(start_by, UTC)
@@ -236,9 +240,17 @@ class Namespace:
         schedules.put("tick", f"*/{SCHEDULE_S} * * * * *", "UTC", request, NewTask("", "", b"3"), overlap)
         self.schedule = Task("", route, b"3", 0, due_at=(Clock.now // SCHEDULE_S + 1) * SCHEDULE_S)
         self.apply_options(self.schedule, options | {"key": None if overlap else SCHEDULE_KEY + "tick"})
+        self.check()
+        self.wait(SCHEDULE_S)
+        self.check()
+        if task := self.last_scheduled:
+            self.claim(task if task.state == "ready" else None, 1)
+            self.check()
+            self.cancel(task if self.plain.exists(task) and self.rng.random() < 0.5 else None)
+            self.follow(task)
 
-    def cancel(self) -> None:
-        if task := self.pick("running", self.rng.choice(["running", "waiting"])):
+    def cancel(self, task: Task | None = None) -> None:
+        if task := task or self.pick("running", self.rng.choice(["running", "waiting"])):
             assert self.table.cancel(task.id) == task.is_unfinished
             if task.is_unfinished:
                 self.plain.cancel(task)
@@ -321,14 +333,15 @@ class Namespace:
             self.plain.start(task, dispatcher.id, claim)
             self.held[claim] = dispatcher, task
 
-    def end_claims(self, ending: str = "", only: Task | None = None) -> None:
+    def end_claims(self, ending: str = "", *only: Task) -> None:
         """Store outcomes for some of one dispatcher's claims."""
         if not self.held:
             return
-        claims = [only.claim] if only else self.rng.sample(list(self.held), min(len(self.held), self.rng.randint(1, 3)))
+        claims = [task.claim for task in only] or self.rng.sample(list(self.held), min(len(self.held), 3))
         dispatcher, _ = self.held[claims[0]]
         claims = [claim for claim in claims if self.held[claim][0] is dispatcher]
-        outcomes = [self.generate_outcome(claim, ending or self.rng.choice(self.endings)) for claim in claims]
+        endings = [ending] if ending else self.rng.sample(self.endings, self.rng.choice([1, 3]))
+        outcomes = [self.generate_outcome(claim, self.rng.choice(endings)) for claim in claims]
         self.record(dispatcher, outcomes)
         for outcome in outcomes:
             _, task = self.held[outcome.claim]
@@ -360,7 +373,7 @@ class Namespace:
                 return Finished(claim, results, "", last + 1, ending == "return once")
             case "retry" | "wait" if not claim.lane.is_split:
                 tries = claim.failed_tries + (ending == "retry")
-                retry = StoredRetry(tries, RETRY_S * 10**9, last, result if last > stage else None)
+                retry = StoredRetry(tries, self.rng.choice([1, 4]) * 10**9, last, result if last > stage else None)
                 return Failed(claim, error, retry, is_past_once=is_past_once)
             case "crash":
                 return Crashed(claim, "the child process died")
@@ -408,30 +421,42 @@ class Namespace:
     def overtake_claim(self) -> None:
         """Cancel a running task, and replay it before or after its function returns."""
         task = self.rng.choice([task for task in self.plain.tasks if task.state == "running"])
-        self.table.cancel(task.id)
-        self.plain.cancel(task)
+        self.cancel(task)
         ending = self.rng.choice(["return once", "return once", *self.endings])
         for step in self.rng.sample([partial(self.replay, task), partial(self.end_claims, ending, task)], 2):
             self.check()
             if self.plain.exists(task):
                 step()
 
-    def follow_task(self) -> None:
-        """Take one task through several claims, retries and replays."""
-        ready = [task for task in self.plain.tasks if task.state == "ready" and not task.claim]
-        task = max(ready or self.plain.tasks, key=lambda task: (len(task.route), self.rng.random()))
-        for _ in range(8):
-            if task.state == "ready":
-                self.claim(task, 1)
-            elif task.claim:
-                self.end_claims(self.rng.choice(["return once", *ENDINGS]), task)
-            elif task.public_state == "failed" and task.replay_from != "nowhere" and self.plain.exists(task):
-                self.replay(task)
-            elif task.state == "scheduled" and task.failed_tries:
-                self.wait(RETRY_S)
-            else:
-                return
+    def follow_new_task(self) -> None:
+        """Follow a task with several options, which otherwise rarely meet in one."""
+        before = len(self.plain.tasks)
+        names = self.rng.sample(["delay", "expires", "key", "after", "keep"], self.rng.randint(0, 3))
+        if "after" in names:
+            self.enqueue(keep=self.rng.choice([0, 4]), expires=None, after=0)
             self.check()
+        self.enqueue(**{name: self.rng.choice(OPTIONS[name]) for name in names})
+        if len(self.plain.tasks) > before:
+            self.follow(self.plain.tasks[-1])
+
+    def follow(self, followed: Task) -> None:
+        """Take a task, and those that it waits for, through claims, retries, cancellations and replays."""
+        for _ in range(8):
+            self.check()
+            task = next((one for one in followed.parents if one.state != "done" and self.plain.exists(one)), followed)
+            task = followed if self.rng.random() < 0.2 else task
+            if task.state == "done" or not self.plain.exists(task):
+                return
+            if task.is_unfinished and self.rng.random() < 0.2:
+                self.cancel(task)
+            elif task.claim and self.rng.random() < 0.7:
+                self.end_claims(self.rng.choice(["return", "return once", *ENDINGS]), task)
+            elif task.state == "ready" and not task.claim:
+                self.claim(task, 1)
+            elif task.public_state == "failed" and not (task is self.last_scheduled and task.claim):
+                self.replay(task)
+            else:
+                self.wait(SCHEDULE_S if task is self.last_scheduled else 0)
 
     def end_stale_claim(self) -> None:
         """Store an outcome for a claim that has ended or was taken over, which must change nothing."""
@@ -519,6 +544,15 @@ class Namespace:
                 self.replace_dispatcher(self.held[tasks[0].claim][0])
             self.settle()
 
+    def run_batch(self) -> None:
+        """Claim several tasks at once, and end them together, as for a quick function."""
+        tasks = self.enqueue_plain(self.rng.choice(self.routes), 3)
+        self.claim(tasks[0], 3)
+        self.check()
+        self.end_claims(self.rng.choice(["return", "retry", ""]), *(task for task in tasks if task.claim))
+        self.check()
+        self.wait()
+
     def recall_and_move(self) -> None:
         """Take back the tasks that visit the second server, and perhaps pass a lane to it again."""
         home, other = self.dispatchers[0], SERVERS[1]
@@ -584,7 +618,8 @@ class Namespace:
         if self.schedule and self.schedule.due_at <= Clock.now:
             self.sweep_if_notified_in_sql()
             self.work()
-        if self.rng.random() < 0.3 or any(map(self.plain.is_late, self.plain.tasks)):
+        is_past_keep = any(task.kept_until <= Clock.now and self.plain.exists(task) for task in self.plain.tasks)
+        if self.rng.random() < (0.7 if is_past_keep else 0.2) or any(map(self.plain.is_late, self.plain.tasks)):
             with self.dispatchers[0].transaction() as tx:
                 late = [number for server in SERVERS for number in blocking.past_deadline(tx, server)]
                 expired = blocking.expire(tx, late)
@@ -696,7 +731,7 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     journal.listeners = [main.on_notification, other.on_notification]
     steps = USUAL_STEPS + rng.sample(OPTIONAL_STEPS, 6)
     main.enqueue_after_unknown_task()
-    for _ in range(40):
+    for _ in range(28):
         namespace = other if rng.random() < 0.1 else main
         if namespace.plain.now < Clock.now:
             namespace.set_time(Clock.now)
