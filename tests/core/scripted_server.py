@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from palm.core.delivery.parts import execution_id_of
 from palm.core.delivery.quarantine import dead_instances_at_target, needs_isolation
 from palm.core.effect import Abandon, Effect, Invoke, RequestStop, Withdraw
-from palm.core.event import Finished
+from palm.core.event import Finished, FunctionsUnavailable
 from palm.core.message import Failure, Has, Header, JobId, Payload, PayloadForm, Retry, Split, Status, TaskKind
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.reduction.folding import Folding, Span, UserCode, fold_tables
@@ -53,7 +53,7 @@ def concatenate(one: bytes, other: bytes) -> bytes:
 
 
 def key_of(payload: bytes) -> bytes:
-    return b"%d" % (sum(payload) % 2)
+    return b"%d" % (sum(payload) % 3)
 
 
 class ScriptedServer(Process):
@@ -66,6 +66,7 @@ class ScriptedServer(Process):
         self.running: list[Call] = []
         self.asked_to_stop: set[tuple[JobId, int]] = set()
         self.handled = self.failed = 0
+        self.is_able = True
 
         functions, is_sink = tuple(self.stages), KINDS[name] == "SinkServer"
         record = instance_of(name, len(world.processes), functions=functions)
@@ -107,6 +108,12 @@ class ScriptedServer(Process):
             case RequestStop(job, sequences):
                 self.asked_to_stop |= {(job, sequence) for sequence in sequences}
 
+    def set_able(self, is_able: bool) -> None:
+        """Act as if no child process could be started for the functions, or again could."""
+        self.is_able = is_able
+        self.post(FunctionsUnavailable(frozenset(() if is_able else self.stages), "" if is_able else "no child"))
+        self.start_calls()
+
     def skip(self, calls: list[Call], status: Status) -> None:
         """Report those of the calls that are waiting as not run. One that waits for a retry here has started."""
         for call in calls:
@@ -119,7 +126,7 @@ class ScriptedServer(Process):
         self.skip([call for call in self.queue if (call.invoke.expires or now + 1) <= now], Status.EXPIRED)
         for call in sorted(self.queue, key=lambda call: not call.is_suspect):
             is_isolating = self.running and (call.is_suspect or self.running[0].is_suspect)
-            if is_isolating or len(self.running) >= (self.slots or 1_000):
+            if is_isolating or not self.is_able or len(self.running) >= (self.slots or 1_000):
                 return
             if call.not_before <= now and call in self.queue:
                 self.start(call)

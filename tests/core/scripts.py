@@ -48,7 +48,7 @@ Slot = bytes | None | Failed
 
 class Script:
     def __init__(self, rng: Random) -> None:
-        self.actions = ["return"] * rng.choice([4, 12]) + rng.sample(ACTIONS, rng.randint(1, 3))
+        self.actions = ["return"] * rng.choice([4, 10]) + rng.sample(ACTIONS, rng.randint(1, 3))
         partial, part_deadline = rng.choice(["fail", "skip", "show"]), rng.choice([None, PART_DEADLINE_NS])
         self.policy = ScatterPolicy(partial=partial, part_deadline=part_deadline)
         self.every = rng.choice([0, 3])
@@ -95,7 +95,9 @@ class Script:
     def action(self, stage: Stage, payload: bytes) -> str:
         if self.poison == (stage.function, name_of(payload)):
             return "crash"
-        action = self.actions[self.digest(stage, payload) % len(self.actions)]
+        is_after_reduction = stage is self.route[-1] and self.route[-2:][0].server == "reduce"
+        actions = self.actions[-4:] if is_after_reduction else self.actions  # it gets few payloads
+        action = actions[self.digest(stage, payload) % len(actions)]
         can_split = stage.server in ("plain", "other", "parallel")
         return "return" if action == "split" and not can_split else action
 

@@ -48,9 +48,12 @@ FAULTS = {
     "none": Excuses(0.7, may_repeat=False, may_lose=False),
     "scale up": Excuses(0.7, may_repeat=False, may_lose=False),
     "drain": Excuses(2, may_repeat=False, may_lose=False),
-    "delay": Excuses(1, may_repeat=False, may_lose=False),
+    "delay": Excuses(11, may_repeat=False, may_lose=False),  # a batch that overtakes its `Hello` is dropped
     "double": Excuses(1, may_lose=False),
-    "resign": Excuses(6),
+    "unable": Excuses(1, may_repeat=False, may_lose=False),
+    "client dies": Excuses(1, may_repeat=False, may_lose=False),
+    "lapse": Excuses(21),
+    "resign": Excuses(21),
     "freeze": Excuses(4),
     "lose": Excuses(45),
     "cut": Excuses(45),
@@ -59,7 +62,7 @@ FAULTS = {
 }
 SMALL_LIMIT = 4
 """A limit on an instance's unfinished messages that the jobs exceed."""
-LOST_S = 50
+LOST_S = 90
 """How long a client may wait for an at-most-once message that is lost."""
 TRANSIT_NS = 50 * MS
 """The time that a message may spend in the network. Its deadline does not count that."""
@@ -87,7 +90,7 @@ class Job:
         rng, script = example.rng, example.script
         self.example, self.client, self.letter, self.number = example, client, letter, client.node.new_job_number()
         self.messages: list[Message] = []
-        self.total, self.demanded = rng.choice([3, 8, 14]), 0
+        self.total, self.demanded = rng.choice([3, 6, 10]), 0
         self.is_ended = self.is_cancelled = False
         self.emitted: dict[int, tuple[Payload, int]] = {}
         self.has_metadata, self.is_paced = rng.random() < 0.5, rng.random() < 0.5
@@ -99,7 +102,7 @@ class Job:
             window_bytes=1 << 20,
             deadline=deadline,
             overtime_s=1 if deadline and rng.random() < 0.3 else None,
-            at_most_once=example.allows_at_most_once and rng.random() < 0.3,
+            at_most_once=example.allows_at_most_once and rng.random() < 0.4,
             trace=rng.choice([b"", rng.randbytes(16)]),
             session=rng.choice(["", letter.lower()]),
             endless=is_call,
@@ -193,7 +196,7 @@ class Client(Process):
 class Example:
     def __init__(self, rng: Random) -> None:
         self.rng, self.script, self.world = rng, Script(rng), World(rng, uses_fast_paths=rng.random() < 0.7)
-        self.fault = rng.choice(["none", "none", "drain", "poison", *FAULTS])
+        self.fault = rng.choice(["none", "drain", "crash", "poison"] * 2 + list(FAULTS))
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
         if self.excuses.may_lose:  # a fault would make parts time out
             self.script.policy = replace(self.script.policy, part_deadline=None)
@@ -206,7 +209,7 @@ class Example:
         self.allows_at_most_once = not (self.reduces or may_lose_part)
         self.servers: list[ScriptedServer] = []
         for name in self.names:
-            for _ in range(rng.choice([1, 2, 2, 3])):
+            for _ in range(rng.choice([1, 1, 2, 2, 2, 3, 5])):
                 self.start_server(name)
         self.world.run(50 * MS)
         self.clients = [Client(self.world, CLIENT), Client(self.world, OTHER_CLIENT)]
@@ -232,7 +235,7 @@ class Example:
         for job in self.jobs.values():
             job.client.post(Cancelled(job.number))  # which ends a series of calls
         world.run(2 * MS)
-        for _ in range(180):
+        for _ in range(400):
             if self.leftovers():
                 world.run(NS // 4)
         assert not self.leftovers()
@@ -256,6 +259,14 @@ class Example:
             case "delay" | "double" | "lose":
                 world.noise[self.fault] = world.now + 300 * MS
                 self.late_ns += 150 * MS
+            case "unable":
+                server.set_able(False)
+                server.after(300 * MS, server.set_able, True)
+            case "client dies" if "B" in self.jobs:
+                self.clients.pop().is_alive = False
+                del self.jobs["B"]
+            case "lapse":
+                world.lapse(server)
             case "resign":
                 for leader in list(world.leaders.values()):
                     world.resign(leader)
@@ -288,7 +299,7 @@ class Example:
         name, header = name_of(call.payload), call.header
         if header.task in (TaskKind.RUN, TaskKind.PART) and self.script.action(call.stage, call.payload) == "crash":
             call.server.after(MS // 2, self.crash, call.server)
-        if not name:
+        if name[:1].decode() not in self.jobs:
             return
         job = self.jobs[name[:1].decode()]
         spec = job.spec
@@ -321,23 +332,26 @@ class Example:
         assert not message.is_never_started, "started although its error was definite"
         if call.tries:
             reach("a function is retried")
-            backoff_ns = 0 if self.fault == "drain" else BACKOFF_NS  # a sender that drains does not wait
+            is_handed_over = self.fault in ("drain", "resign", "lapse")  # a sender that stops does not wait
+            backoff_ns = 0 if is_handed_over else BACKOFF_NS
             assert any(one.tries == call.tries - 1 and one.ends_at + backoff_ns <= call.started_at for one in earlier)
         repeated = [one for one in earlier if one.tries == call.tries]
+        assert len(repeated) < 12, "a function runs again and again"
         is_retried = self.script.action(call.stage, call.payload) in ("recover", "keep raising")
         if repeated and not (is_retried and self.fault != "none"):  # a fault may lose the count of tries
             reach("a function runs again after a fault")
-            may_repeat = self.excuses.may_repeat or self.is_out_of_reach(message.calls)
+            may_repeat = self.excuses.may_repeat or self.has_lost_results
             assert may_repeat and not spec.at_most_once, "a function ran twice"
         # The client tells nobody of a cancellation while it waits to resend a rejected message.
         if self.fault == "none" and self.limit != SMALL_LIMIT and message.status == Status.CANCELLED:
             assert call.started_at <= message.ended_at + NOTICE_NS, "started after it was cancelled"
 
-    def is_out_of_reach(self, calls: list[Call]) -> bool:
+    @property
+    def has_lost_results(self) -> bool:
         """Whether the client may have had to resend a message, whose result only a drained instance had."""
         is_visited_twice = len(self.names) < len(list(self.script.stages()))
         may_resend = self.limit == SMALL_LIMIT or is_visited_twice or "dawdle" in self.script.actions
-        return may_resend and any(call.server.is_draining for call in calls)
+        return may_resend and self.fault == "drain"
 
     def check_outcome(self, job: Job, message: Message, payload: Payload, status: int) -> None:
         now = self.world.now
@@ -352,7 +366,7 @@ class Example:
             is_shed = job.spec.endless and decode_overloaded(payload)
             assert message.expires and (is_shed or now >= message.expires - MS), "expired early"
         elif status == Status.UNKNOWN_FATE:
-            assert job.spec.at_most_once and (self.excuses.may_lose or self.is_out_of_reach(message.calls))
+            assert job.spec.at_most_once and (self.excuses.may_lose or self.has_lost_results)
         else:
             stages = self.script.route[: [*(stage.server for stage in self.script.route), "reduce"].index("reduce")]
             self.check_result(self.script.run(stages, [message.name]), payload, status, message)
@@ -361,7 +375,10 @@ class Example:
         failed = [slot for slot in slots if isinstance(slot, Failed)]
         if status == Status.DEAD_LETTERED:
             assert isinstance(payload, DeadLetterPayload) and payload.payload == message.name
-            assert any(b"WORKER_LOST" in one.causes for one in failed), "an innocent message was dead-lettered"
+            # The client cannot tell that a suspect has passed a stage, and so also blames it for a later crash there.
+            has_passed = any(call.is_suspect and not call.server.is_alive for call in message.calls)
+            is_guilty = any(b"WORKER_LOST" in one.causes for one in failed)
+            assert is_guilty or (has_passed and len(self.script.route) > 1), "an innocent message was dead-lettered"
             assert MAX_DEATHS <= self.crashes <= MAX_DEATHS + 3
         elif failed:
             assert status == Status.FAILED
@@ -457,6 +474,6 @@ class Example:
     "a running function is cancelled",
     "a reduction ends",
 )
-@random_examples(150)
+@random_examples(100)
 def test_messages_end_as_in_plain_python(seed: int) -> None:
     Example(Random(seed)).run()

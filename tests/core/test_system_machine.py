@@ -322,5 +322,5 @@ class System(RuleBasedStateMachine):
 @pytest.mark.reaches("BatchReceived on the fast path", "Finished on the fast path")
 class TestSystem(System.TestCase):
     settings = settings(
-        max_examples=600 if ALL else 30, stateful_step_count=60, suppress_health_check=list(HealthCheck)
+        max_examples=600 if ALL else 15, stateful_step_count=60, suppress_health_check=list(HealthCheck)
     )

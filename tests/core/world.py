@@ -12,10 +12,12 @@ from heapq import heappop, heappush
 from itertools import count
 from random import Random
 
-from palm.core.effect import Drained, Effect, PublishRole, Resign, Send, SendControl, WatchServer
+from palm.core.client.node import ClientNode
+from palm.core.effect import Drained, Effect, PublishRole, Resign, Send, SendControl, WatchClient, WatchServer
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    ClientGone,
     ControlReceived,
     Deposed,
     DrainRequested,
@@ -24,6 +26,7 @@ from palm.core.event import (
     InstanceDown,
     InstancesListed,
     InstanceUp,
+    LinkClosed,
     RegistryReachable,
     Tick,
 )
@@ -45,8 +48,7 @@ class Process:
 
     def __init__(self, world: World, peer: Peer, node: Node) -> None:
         self.world, self.peer, self.node, self.codec = world, peer, node, Codec()
-        self.is_alive, self.frozen_until = True, 0
-        self.is_draining = self.is_drained = False
+        self.is_alive, self.is_drained, self.frozen_until = True, False, 0
         self.watched: set[str] = set()
         self._tick_at = NEVER_NS
         world.processes[peer] = self
@@ -87,6 +89,8 @@ class Process:
             case Send(peer, batch):
                 for frame in self.codec.encode([batch]):
                     world.send(self.peer, peer, frame)
+            case SendControl(peer) if world.has_hung_up(peer):
+                self.after(0, self.post, LinkClosed(peer))
             case SendControl(peer, control):
                 world.send(self.peer, peer, (encode_control(control),))
             case WatchServer(server):
@@ -96,6 +100,8 @@ class Process:
                 world.publish(replace(world.records[self.peer], role=role, term=term, **changes))
             case Resign():
                 self.after(0, world.resign, self)
+            case WatchClient(client) if not world.processes[client].is_alive:
+                self.after(LEASE_NS, self.post, ClientGone(client))
             case Drained():
                 self.is_drained = True
             case _:
@@ -150,7 +156,11 @@ class World:
             self.processes[receiver].after(delay_ns, self.processes[receiver].receive, sender, frame)
 
     def bounces(self, sender: Peer, receiver: Peer) -> bool:
-        return self.is_cut_noticed and self._is_cut(sender, receiver)
+        return self.has_hung_up(receiver) or (self.is_cut_noticed and self._is_cut(sender, receiver))
+
+    def has_hung_up(self, peer: Peer) -> bool:
+        """Whether this is a dead client. A connection to a server would be opened again, and so reveals nothing."""
+        return not self.processes[peer].is_alive and isinstance(self.processes[peer].node, ClientNode)
 
     def _is_cut(self, sender: Peer, receiver: Peer) -> bool:
         return bool(self.cut_until) and self.cut_until.get(frozenset((sender, receiver)), 0) > self.now
@@ -195,6 +205,13 @@ class World:
             )
             leader.after(2 * REGISTRY_LATENCY_NS, leader.post, Elected(next(self._numbers), FOREVER_NS))
 
+    def lapse(self, process: Process) -> None:
+        """Let the lease of a living instance run out. It registers again at once."""
+        record = self.records[process.peer]
+        self.resign(process)
+        self._broadcast(record.server, InstanceDown(record.server, process.peer))
+        self.publish(record)
+
     def resign(self, process: Process) -> None:
         for server in [server for server, leader in self.leaders.items() if leader is process]:
             del self.leaders[server]
@@ -213,7 +230,6 @@ class World:
     def drain(self, process: Process) -> None:
         """Stop an instance in the steps of `palm.runtime.shutdown`."""
         self.publish(replace(self.records[process.peer], draining=True))
-        process.is_draining = True
         process.post(DrainRequested())
         process.after(POLL_NS, self._await_drain, process, self.now + HANDOVER_NS)
 
