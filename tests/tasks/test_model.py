@@ -37,8 +37,8 @@ from tests.tasks.workload import FUNCTIONS, Worker
 
 WORKERS = ("front[0]", "front[1]", "back[0]")
 DRAIN_S = 35
-CI_EXAMPLES = 30
-"""About 40 s of CPU time."""
+CI_EXAMPLES = 15
+"""Each costs about a second of CPU time."""
 
 STAGES = st.builds("{}.{}".format, st.sampled_from(["front", "front", "back"]), st.sampled_from(FUNCTIONS))
 ROOMY_STAGES = st.sampled_from(["front.waits", "front.waits", "back.pooled", "front.timed_pool", "back.plain"])

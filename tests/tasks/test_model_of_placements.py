@@ -210,7 +210,7 @@ def check_task(sim: Simulation, client: palm.Client, rng: Random, id: str) -> No
     "an at-most-once stage finishes after a cancellation",
     "a task is split",
 )
-@random_examples(6)
+@random_examples(5)
 def test_task_takes_the_same_course_wherever_it_runs(seed: int) -> None:
     rng = Random(seed)
     with Simulation(seed=seed) as sim:

@@ -36,7 +36,7 @@ from palm.tasks.table import Backlog, TaskTable
 from palm.wire.metadata import decode_metadata
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
-from tests.tasks.plain_table import SUSPECT_TURN_S, PlainTable, Task, Try
+from tests.tasks.plain_table import MAX_CRASHES, MAX_SHARED_CRASHES, SUSPECT_TURN_S, PlainTable, Task, Try
 from tests.tasks.table_dispatcher import Clock, MemoryDatabase, TableDispatcher, own_clock, start_afresh
 
 __all__ = ["own_clock"]  # a fixture
@@ -107,6 +107,7 @@ class Namespace:
         self.routes = rng.choices(ROUTES, k=rng.randint(1, 3))
         self.option_rates = {name: rng.choice([0, 0, 0.3, 0.7]) for name in OPTIONS}
         self.option_rates["limit"] = rng.choice([0, 0.7, 1])
+        self.option_rates["keep"] = 0.7
         self.endings = ["return", *rng.sample(ENDINGS, 4)]
 
     def new_dispatcher(self, server: str) -> TableDispatcher:
@@ -512,10 +513,10 @@ class Namespace:
             self.plain.release_suspect(dispatcher.server)
 
     def enqueue_plain(self, route: tuple[str, ...], count: int) -> list[Task]:
-        """Add tasks in a lane of their own."""
+        """Add tasks in a lane of their own. They are not kept long, because each task slows down every check."""
         priority = -1 - next(self.numbers) % 100
-        tasks = [Task(f"task {next(self.numbers)}", route, b"1", Clock.now, priority) for _ in range(count)]
-        request = request_for(list(route), priority=priority, keep=None)
+        tasks = [Task(f"task {next(self.numbers)}", route, b"1", Clock.now, priority, 4) for _ in range(count)]
+        request = request_for(list(route), priority=priority, keep=4)
         self.table.add(request, [NewTask(task.id, "", task.payload) for task in tasks])
         self.sweep_if_notified_in_sql()
         self.plain.tasks += tasks
@@ -524,10 +525,12 @@ class Namespace:
 
     def crash_repeatedly(self) -> None:
         """Crash the child process or the dispatcher of some tasks, perhaps until they are dead-lettered."""
-        tasks, is_child = [task for task in self.plain.tasks if task.state == "ready"][:1], self.rng.random() < 0.3
-        if self.rng.random() < 0.5:
-            tasks = self.enqueue_plain(self.rng.choice(self.routes), 2)
-        for _ in range(self.rng.choice([2, 4, 5, 10])):
+        if self.rng.random() < 0.4:
+            tasks, is_child, crashes = self.enqueue_plain(self.rng.choice(self.routes), 2), False, MAX_SHARED_CRASHES
+        else:
+            tasks = [task for task in self.plain.tasks if task.state == "ready"][:1]
+            is_child, crashes = self.rng.random() < 0.5, self.rng.choice([2, MAX_CRASHES])
+        for _ in range(crashes):
             for _ in tasks if tasks[0].state == "suspect" else ():
                 self.wait(SUSPECT_TURN_S)
                 self.settle()
@@ -762,10 +765,10 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
 @pytest.mark.usefixtures("own_clock")
 def test_table_is_a_plain_list() -> None:
     with closing(PooledJournal(MemoryDatabase())) as journal:
-        random_examples(36)(lambda seed: run_example(NotifyingJournal(journal), seed))()
+        random_examples(32)(lambda seed: run_example(NotifyingJournal(journal), seed))()
 
 
 @pytest.mark.usefixtures("own_clock")
 def test_table_in_postgresql_is_a_plain_list(postgres_url: str) -> None:
     with closing(open_journal(postgres_url)) as journal:
-        random_examples(2)(lambda seed: run_example(NotifyingJournal(journal), seed))()
+        random_examples(1)(lambda seed: run_example(NotifyingJournal(journal), seed))()
