@@ -328,7 +328,7 @@ class Partitions(Input):
         self.config = {"auto.offset.reset": "latest"} if self.starts_at_end else {}
         self.config |= rng.choice([{}, {"group.id": "mine"}]) | {"fetch.wait.max.ms": 50}
         self.client_config = {"bootstrap.servers": broker.servers, "enable.metrics.push": False}
-        self.disturbances = cycle(rng.sample([self._acknowledge, self._add_partition, self._delete_unread_record], 3))
+        self.disturbances = cycle([self._add_partition, self._acknowledge, self._delete_unread_record])
         self.grow()
 
     def new_source(self) -> Kafka:

@@ -195,6 +195,7 @@ class Job:
         self.sim, self.rng, self.name = sim, rng, name
         self.style = rng.choice(["numbered", "numbered", "ids", "ids", "pairs", "generator"])
         self.batch_size, self.read_s = rng.randint(1, 5), rng.choice([0, 0, 0.03])
+        self.spread_s = rng.choice([0, 0.03])  # makes messages finish out of order, each in a commit of its own
         self.route = rng.choice(["work.as_text", "work.as_json"])
         self.sinks = {name: Sink(self, name) for name in rng.sample(SINKS, rng.choice([1, 2, 3, 3]))}
         self.options = {
@@ -237,6 +238,7 @@ class Job:
     def on_call(self, payload: int | str, envelope: Any) -> list[str]:
         message = self.messages[int(payload)]
         self.calls.append((message, payload, envelope.id, envelope.record, envelope.headers, envelope.session))
+        time.sleep(self.spread_s * (message.sequence * 3 % 5))
         if message.fate == "slow":
             self.running += 1
             self.most_running = max(self.most_running, self.running)
