@@ -166,7 +166,7 @@ class Model:
     def __init__(self, rng: Random, url: str, other) -> None:
         self.rng, self.url, self.other = rng, url, other
         self.is_sqlite = other.dialect == "sqlite"
-        self.journal = open_journal(url if self.is_sqlite else f"{url}?application_name=model")
+        self.journal = open_journal(f"{url}.link" if self.is_sqlite else f"{url}?application_name=model")
         self.rows: Rows = {}
         self.readers: list[tuple[ExitStack, Transaction, Rows]] = []
         self.subscribers: list[Subscriber] = []
@@ -355,6 +355,10 @@ class Model:
         if channel not in self.channels:
             assert texts.get(timeout=30) == ""
             self.channels.add(channel)
+        if self.is_sqlite:  # exactly the users of the database can notify
+            folder = Path(f"{self.url}-listeners")
+            modes = [path.stat().st_mode & 0o777 for path in (folder.parent, folder, *folder.iterdir())]
+            assert modes == [0o700, 0o770, *[0o660] * len(self.channels)]
 
     def replace_subscriber(self) -> None:
         """For a moment, a channel may have no subscriber."""
@@ -387,7 +391,7 @@ class Model:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # the journal's threads must survive it
 @pytest.mark.parametrize("database", ["sqlite", "sqlite 3.34", "postgresql"])
 def test_transactions_are_atomic_however_they_end(database: str, tmp_path: Path, request, monkeypatch) -> None:
-    url = request.getfixturevalue("postgres_url") if database == "postgresql" else f"{tmp_path}/journal.db"
+    url = request.getfixturevalue("postgres_url") if database == "postgresql" else f"{tmp_path}/new/journal.db"
     monkeypatch.setattr(pool, "MAX_CONNECTIONS", MAX_CONNECTIONS)
     monkeypatch.setattr(pool, "TRIM_DELAY_S", 0.02)
     monkeypatch.setattr(subscriptions, "RECONNECT_DELAY_S", 0.005)
@@ -416,6 +420,9 @@ def test_transactions_are_atomic_however_they_end(database: str, tmp_path: Path,
     with closing(open_journal(url)) as other:
         with other.transaction() as tx:
             tx.execute(CREATE)
+        if other.dialect == "sqlite":
+            os.symlink(url, f"{url}.link")  # processes may know the file by different names
+            os.chmod(url, 0o660)
         check()
 
 

@@ -22,7 +22,7 @@ def generate_text(rng: Random) -> str:
 
 def generate_column(rng: Random) -> tuple[str, list[str], str]:
     """Return an expression for PostgreSQL, its parameters and its value."""
-    text = generate_text(rng)
+    text = rng.choice(["", "'", '"', "\\"]) + generate_text(rng) + rng.choice(["", "?"])
     doubled, escaped = text.replace("'", "''"), text.replace("\\", "\\\\").replace("'", "\\'")
     name = text.replace('"', '""')
     parameters = [

@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from palm import JobTakenOver
+from palm import JobTakenOver, JournalError
 from palm.named_jobs import commit, iterator_source, outbox, reader, runner, sender, shared_state, waiting_results
 from palm.named_jobs.streams import partitions, reading, tables, watermarks
 from palm.named_jobs.streams import sender as stream_sender
+from palm.sim.journal import Standby
 from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
 from palm.testing import Simulation
 from tests.support.rare_states import reach
@@ -119,7 +120,8 @@ class Supervisor:
         self.jobs = sim.client(name="operator").named_jobs
         self.client = sim.async_client()
         self.faults: list[Fault] = []
-        self.has_had_fault = False
+        self.has_had_fault = self.has_lost_commits = False
+        self._standby: Standby | None = None
         self._tasks: list[asyncio.Task] = []
         self._steps = 0
         self._must_take_over = self._must_interrupt = self._must_break = False
@@ -161,6 +163,8 @@ class Supervisor:
             self.sim.crash(self.client)
         if action == "freeze and take over":
             self.sim.freeze(self.client, 4 * POLL_S)
+        if action == "lose commits":
+            self.has_lost_commits, self._standby = True, self.sim.cluster.world.journal.detach_standby()
         self._must_interrupt |= action == "interrupt"
         self._must_take_over |= action.endswith("take over")
         return {"lose reply": LoseReply(), "refuse": Refuse()}.get(action)
@@ -171,11 +175,18 @@ class Supervisor:
         while self.sim.now < deadline:
             self.sim.run(POLL_S)
             self._restart_if_stopped()
-            if len(self._tasks) <= 1 and not self._must_interrupt and is_done():
+            if len(self._tasks) <= 1 and not (self._must_interrupt or self._standby) and is_done():
                 return True
         return False
 
     def _restart_if_stopped(self) -> None:
+        if self._standby is not None:
+            self.sim.run(POLL_S)
+            standby, self._standby = self._standby, None
+            self.sim.cluster.world.journal.fail_over(standby)
+            self.sim.run(2 * HEARTBEAT_S)  # until the job has noticed
+            if all(task.done() and not task.exception() for task in self._tasks):  # its end may be lost
+                self.start()
         if self._must_interrupt and len(self._tasks) <= 1:
             self._must_interrupt = False
             for task in self._tasks:
@@ -185,12 +196,18 @@ class Supervisor:
             self.start()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
-            if not (task.cancelled() or isinstance(task.exception(), JobTakenOver | Broken)):
+            if not (task.cancelled() or isinstance(task.exception(), self._expected_errors)):
                 task.result()
             elif not self._tasks:
-                if not task.cancelled() and (info := self.jobs.info(self.name)).state != "finished":
-                    assert info.state == "stopped" and info.error.startswith("Broken: "), info
+                if not (task.cancelled() or self.has_lost_commits):
+                    info = self.jobs.info(self.name)
+                    assert info.state == "finished" or (info.state, info.error[:8]) == ("stopped", "Broken: "), info
                 self.start()
+
+    @property
+    def _expected_errors(self) -> tuple[type, ...]:
+        """After a failover, a job whose source cannot go back asks to be run again."""
+        return JobTakenOver, Broken, *[JournalError] * self.has_lost_commits
 
     @property
     def is_running(self) -> bool:

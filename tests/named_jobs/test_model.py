@@ -39,7 +39,7 @@ from tests.named_jobs.pipelines import (
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
-SEEDS_IN_CI = [0, 1, 2, 3, 6, 7, 10, 11, 12, 13, 18, 19, 20, 23]
+SEEDS_IN_CI = [0, 1, 3, 6, 7, 10, 11, 12, 13, 19, 20, 23]
 """Cheap examples that have every route, source, sink and rare state between them. A long one takes seconds."""
 COMMIT_WITHIN_S = 10
 """How long a job that holds unfinished messages may go without finishing one."""

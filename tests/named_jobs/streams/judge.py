@@ -57,6 +57,8 @@ class Judge:
         self.has_reached_windows = False
         self.corrected: set[str] = set()
         """The names of the windows that may have several results, because they were reopened or replayed into."""
+        self.unreported: set[str] = set()
+        """The windows for which a later stage has failed. No retry repeats them."""
         self.order: list[str] = []
         """The names of the results of the last stateful stage, oldest first."""
         self.produced: list[dict] = []
@@ -101,6 +103,9 @@ class Judge:
                 reach("a window is corrected")
                 self.corrected.add(name)
             seen = self.closed[end, key] = self.open.pop((end, key))
+            if self.fails("plain.report", key):
+                self.unreported.add(name)
+                continue
             self.produced.append(result := {"name": name, "key": key, "seen": seen})
             self.rejected += self._write([result])
 

@@ -54,6 +54,8 @@ class Plain(palm.RegisteredServer):
 
     def report(self, window: dict) -> dict:
         time.sleep(SLOW_S * RUNNING[0].is_slow("plain.report", window["key"]))
+        if RUNNING[0].fails("plain.report", window["key"]):
+            raise ValueError(window["key"])
         return window
 
 
@@ -284,7 +286,7 @@ class Stream:
         assert tuple(jobs.info(self.name).ledger) == (self.offered, self.offered - len(failed), len(failed), 0, 0, 0)
         failures = list(jobs.failures(self.name))
         assert [outcome.sequence for outcome in failures if outcome.sequence is not None] == failed
-        rejected = [self.decode(outcome.payload) for outcome in failures if outcome.sequence is None]
+        rejected = [self.decode(one.payload) for one in failures if one.sequence is None and one.payload]
         assert self._summary_of(rejected) == self._summary_of(judge.rejected)
         kept = "palm_rejected_results JOIN palm_jobs ON job = palm_jobs.id WHERE name = ? AND sequence IS NOT NULL"
         [(kept_count,)] = self.supervisor.query(f"SELECT count(*) FROM {kept}", self.name)
@@ -297,7 +299,11 @@ class Stream:
         events = [
             (event.sequence, event.stage, json.loads(event.payload)["name"], isinstance(event.error, LateEvent))
             for event in stream.failed_events()
+            if event.sequence is not None
         ]
+        unreported = [event for event in stream.failed_events() if event.sequence is None]
+        assert {self.decode(event.payload)["name"] for event in unreported} == judge.unreported
+        assert [event.id for event in unreported] == [one.id for one in failures if one.payload is None]
         assert sorted(events) == sorted(expected)
         assert stream.late == sum(is_late for *_, is_late in expected)
         assert list(stream.states(returns=list)) == sorted(judge.states.items())
