@@ -11,6 +11,7 @@ import pytest
 from palm.errors import BadRequest
 from palm.journal.urls import database_at, open_journal
 from tests.support.examples_from_seeds import random_examples
+from tests.support.rare_states import reach
 
 PIECES = ["?", "?1", "%", "%s", "'", '"', "\\", "--", "$", "$$", " ", "e", ";", "/", "@", ":", "&", "=", "#", "ü"]
 SECRETS = ["password", "sslpassword"]
@@ -40,6 +41,7 @@ def generate_column(rng: Random) -> tuple[str, list[str], str]:
     return expression, [text] * (expression in parameters), value
 
 
+@pytest.mark.reaches("a question mark is text")
 def test_statement_gets_its_parameters_and_keeps_its_literals(postgres_url: str) -> None:
     @random_examples(10)
     def check(seed: int) -> None:
@@ -48,6 +50,8 @@ def test_statement_gets_its_parameters_and_keeps_its_literals(postgres_url: str)
             for _ in range(30):
                 expressions, parameters, values = zip(*(generate_column(rng) for _ in range(3)), strict=True)
                 sql = f"SELECT {', '.join(expressions)}"
+                if 0 < len(sum(parameters, [])) < sql.count("?"):
+                    reach("a question mark is text")
                 assert tx.execute(sql, sum(parameters, [])) == [values], sql
 
     with closing(open_journal(postgres_url)) as journal:
