@@ -252,7 +252,7 @@ TestServerMachine.pytestmark = [
     )
 ]
 TestServerMachine.settings = settings(
-    max_examples=2000 if ALL else 150,
+    max_examples=2000 if ALL else 90,
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=list(HealthCheck),

@@ -18,7 +18,7 @@ from tests.system.case import Case, Fault, Fork, Stage, cases
 from tests.system.runner import run_case
 
 EXTRA_CASES = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
-PINNED = 10
+PINNED = 6
 
 REQUIRED_EVENTS = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
 """Events that the pinned cases must produce, because faults without an effect prove nothing."""

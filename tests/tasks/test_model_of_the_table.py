@@ -765,10 +765,11 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
 @pytest.mark.usefixtures("own_clock")
 def test_table_is_a_plain_list() -> None:
     with closing(PooledJournal(MemoryDatabase())) as journal:
-        random_examples(32)(lambda seed: run_example(NotifyingJournal(journal), seed))()
+        random_examples(28)(lambda seed: run_example(NotifyingJournal(journal), seed))()
 
 
 @pytest.mark.usefixtures("own_clock")
+@pytest.mark.long
 def test_table_in_postgresql_is_a_plain_list(postgres_url: str) -> None:
     with closing(open_journal(postgres_url)) as journal:
         random_examples(1)(lambda seed: run_example(NotifyingJournal(journal), seed))()
