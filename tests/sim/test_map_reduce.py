@@ -1,6 +1,5 @@
 """A `MapReduceServer` gives the results of a plain loop, however its messages are grouped into tables."""
 
-import os
 import pickle
 import time
 from collections import Counter
@@ -25,8 +24,9 @@ from palm.core.reduction import folding
 from palm.errors import BadRequest, MessageFailed
 from palm.runtime.user_code.queues import map_folding
 from palm.testing.simulate import Simulation, simulate
+from tests.support.examples import seeds
 
-SEEDS = range(12 if os.environ.get("PALM_ALL_EXAMPLES") else 1)
+SEEDS = seeds(12)
 
 
 @dataclass

@@ -9,6 +9,9 @@ import pytest
 
 ALL = "PALM_ALL_EXAMPLES" in os.environ
 
+first_seed = 0
+"""The value of `--hypothesis-seed`, with which the nightly run gives new seeds to tests without Hypothesis too."""
+
 
 def scaled(examples: int) -> int:
     return examples if ALL else examples // 4
@@ -16,7 +19,7 @@ def scaled(examples: int) -> int:
 
 def seeds(count: int, in_ci: int = 1) -> list[object]:
     """Return `count` seeds as parameters of a test. All but the first `in_ci` are marked `long`."""
-    return [pytest.param(seed, marks=[pytest.mark.long] * (seed >= in_ci)) for seed in range(count)]
+    return [pytest.param(first_seed + index, marks=[pytest.mark.long] * (index >= in_ci)) for index in range(count)]
 
 
 def sampled(cases: Iterable[object], in_ci: Collection[object]) -> list[object]:

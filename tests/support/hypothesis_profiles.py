@@ -13,14 +13,17 @@ import sys
 import pytest
 from hypothesis import Phase, settings
 
+from tests.support import examples
+
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
 settings.load_profile("palm")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("hypothesis_seed", None) is None:
+    if (seed := config.getoption("hypothesis_seed", None)) is None:
         return
+    examples.first_seed = int(seed)
     for name in ("palm", "first"):  # `derandomize` would make Hypothesis ignore the seed
         settings.register_profile(name, settings.get_profile(name), derandomize=False, database=None)
     settings.load_profile(config.getoption("hypothesis_profile") or "palm")
