@@ -144,12 +144,16 @@ class Sink(palm.Connector):
             raise ResultRejected("no")
         return list(zip(output.ids, output.payloads, output.ranks or [0] * len(output), strict=True))
 
-    def results(self) -> list[dict]:
-        """Return the results in the order in which a keyed table would let them win."""
+    def results(self, key: str) -> tuple[list[dict], dict[str, dict]]:
+        """Return all results, and those on which a table with this key would end."""
         rows = self._stream.supervisor.query(f"SELECT * FROM {self._stream.name}") if self.is_in_journal else self._rows
         assert len({id for id, _, _ in rows}) == len(rows), "an id stands for two results"
-        # A result without a rank counts as the oldest, so none may come once a result has been set aside.
-        return [self._stream.decode(payload) for _, payload, _ in sorted(rows, key=lambda row: row[2])]
+        results, latest, ranks = [], {}, Counter[str]()
+        for _, payload, rank in rows:
+            results.append(result := self._stream.decode(payload))
+            if not rank or rank >= ranks[result[key]]:  # a result without a rank is always written, and leaves no mark
+                latest[result[key]], ranks[result[key]] = result, max(rank, ranks[result[key]])
+        return results, latest
 
 
 class Stream:
@@ -318,17 +322,17 @@ class Stream:
         # A result that the journal's database rejects reaches no sink.
         others = judge.accepted if self.picky.is_in_journal else judge.produced
         for sink, expected in (self.picky, judge.accepted), (self.other, others):
-            results = sink.results()
+            results, latest = sink.results("name" if self.is_windowed else "key")
             assert self._summary_of(results) == self._summary_of(expected), sink.name
             if self.is_windowed:
-                assert {one["name"]: one["seen"] for one in results} == self._summary_of(expected), "an older one wins"
+                assert {name: one["seen"] for name, one in latest.items()} == self._summary_of(expected), (
+                    "an older one wins"
+                )
                 counts = Counter(result["name"] for result in results)
                 assert {name for name in counts if counts[name] > 1} <= judge.corrected
             else:
                 in_order = sorted(expected, key=lambda result: judge.order.index(result["name"]))
-                assert {one["key"]: one for one in results} == {one["key"]: one for one in in_order}, (
-                    "an older one wins"
-                )
+                assert latest == {one["key"]: one for one in in_order}, "an older one wins"
 
     def _summary_of(self, results: list[dict]) -> Any:
         """A window that is corrected may give results in between, so only its fullest one counts."""
