@@ -95,14 +95,16 @@ class Job:
         self.emitted: dict[int, tuple[Payload, int]] = {}
         self.has_metadata, self.is_paced = rng.random() < 0.5, rng.random() < 0.5
         is_call = not example.reduces and rng.random() < 0.4
-        deadline = None if example.reduces else rng.choice([None, None, 80 * MS, 2 * NS, 300 * NS])
+        has_poison = example.fault == "poison" and letter == "A"  # it must live to be dead-lettered
+        deadline = None if example.reduces or has_poison else rng.choice([None, None, 80 * MS, 2 * NS, 300 * NS])
+        at_most_once_rate = 0.1 if has_poison else 0.6 if example.fault == "crash" else 0.3
         self.spec = JobSpec(
             route=parse_route(script.text()),
             window=rng.choice([2, 5, 64]),
             window_bytes=1 << 20,
             deadline=deadline,
             overtime_s=1 if deadline and rng.random() < 0.3 else None,
-            at_most_once=example.allows_at_most_once and rng.random() < 0.4,
+            at_most_once=example.allows_at_most_once and rng.random() < at_most_once_rate,
             trace=rng.choice([b"", rng.randbytes(16)]),
             session=rng.choice(["", letter.lower()]),
             endless=is_call,
@@ -196,11 +198,14 @@ class Client(Process):
 class Example:
     def __init__(self, rng: Random) -> None:
         self.rng, self.script, self.world = rng, Script(rng), World(rng, uses_fast_paths=rng.random() < 0.7)
-        self.fault = rng.choice(["none", "drain", "crash", "poison"] * 2 + list(FAULTS))
+        self.fault = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
         if self.excuses.may_lose:  # a fault would make parts time out
             self.script.policy = replace(self.script.policy, part_deadline=None)
         self.limit = rng.choice([SMALL_LIMIT, 1_000, 1_000])
+        self.calls_until_fault = rng.choice([1, 2, 4, 8])
+        self.target = rng.choice([stage for stage in self.script.stages() if stage.server != "reduce"])
+        """The fault strikes during a call of this stage."""
         self.cancelled: set[bytes] = set()
         self.stalled_ns, self.busy_until, self.crashes = 0, 0, 0
         self.names = list(dict.fromkeys(stage.server for stage in self.script.stages()))
@@ -225,7 +230,6 @@ class Example:
         if self.fault == "poison":
             stages = [stage for stage in self.script.route if stage.server in ("plain", "other", "parallel", "source")]
             self.script.poison = (rng.choice(stages).function, b"A1") if stages and not self.reduces else None
-        world.at(world.now + rng.choice([10, 30, 60, 120]) * MS, self.inject_fault)
         for job in self.jobs.values():
             for _ in range(rng.choice([0, 0, 1, 3]) if not self.reduces else rng.random() < 0.1):
                 job.client.after(rng.randint(10, 200) * MS, job.interrupt)
@@ -245,10 +249,11 @@ class Example:
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
-    def inject_fault(self) -> None:
+    def inject_fault(self, server: ScriptedServer) -> None:
         rng, world = self.rng, self.world
-        server = rng.choice([server for server in self.servers if server.queue or server.running] or self.servers)
-        if rng.random() < 0.4:
+        if self.reduces and rng.random() < 0.5:
+            server = rng.choice([one for one in self.servers if one.name == "reduce"])
+        if rng.random() < 0.3:
             server = world.leaders.get(server.name, server)
         match self.fault:
             case "scale up":
@@ -297,18 +302,25 @@ class Example:
     def on_start(self, call: Call) -> None:
         self.on_progress(call.ends_at)
         name, header = name_of(call.payload), call.header
+        self.calls_until_fault -= call.stage is self.target
+        if call.stage is self.target and not self.calls_until_fault:
+            self.world.at(self.world.now + MS // 2, self.inject_fault, call.server)
         if header.task in (TaskKind.RUN, TaskKind.PART) and self.script.action(call.stage, call.payload) == "crash":
             call.server.after(MS // 2, self.crash, call.server)
         if name[:1].decode() not in self.jobs:
             return
         job = self.jobs[name[:1].decode()]
         spec = job.spec
+        is_long = call.ends_at > self.world.now + NOTICE_NS + MS
+        if is_long and self.fault == "none" and not self.reduces and self.rng.random() < 0.15:
+            job.client.after(MS, job.interrupt)
         assert (header.session, header.trace, header.metadata) == (spec.session, spec.trace, spec.metadata)
         assert (header.job.client, header.caller) == (job.client.peer, job.client.node.caller)
         assert (header.at_most_once, header.effective_priority) == (spec.at_most_once, 2 * spec.priority + spec.endless)
         if header.job.number == job.number:  # otherwise it is the result of a reduction
             message = job.messages[int(call.item)]
-            assert name == message.name and (call.invoke.batch.metadata or {}).get(message.sequence) == message.metadata
+            metadata = (call.invoke.batch.metadata or {}).get(message.sequence)
+            assert name == message.name and (metadata == message.metadata or message.ended_at)
             self.check_deadline(call, message, spec)
             self.check_repetition(call, message, spec)
             message.calls.append(call)

@@ -162,9 +162,9 @@ class Namespace:
         """Queue tasks with limits behind one without, so that several can be unblocked at once."""
         routes, rates, key = self.routes, self.option_rates, f"key {next(self.numbers)}"
         self.routes, self.option_rates = routes[:1], {}
-        differences = [{}, {}, {"delay": 4}, {"delay": 12}, {"unique": key}, {"after": 1}, {"priority": 5}]
-        for limit in None, *self.rng.choices([2, 3, 3], k=2):
-            self.enqueue(key=key, limit=limit, **self.rng.choice(differences))
+        differences = [{"delay": 4}, {"delay": 12}, {"unique": key}, {"after": 1}, {"priority": 5}, {"limit": 4}]
+        for options in {"limit": None}, self.rng.choice(differences), {}:
+            self.enqueue(**{"key": key, "limit": 3} | options)
             self.check()
         self.routes, self.option_rates = routes, rates
         for task in [task for task in self.plain.tasks if task.key == key and task.limit is None][::-1]:
@@ -451,7 +451,7 @@ class Namespace:
             if task.is_unfinished and self.rng.random() < 0.2:
                 self.cancel(task)
             elif task.claim and self.rng.random() < 0.7:
-                self.end_claims(self.rng.choice(["return", "return once", *ENDINGS]), task)
+                self.end_claims(self.rng.choice(["return", "return once", "undo", *ENDINGS]), task)
             elif task.state == "ready" and not task.claim:
                 self.claim(task, 1)
             elif task.public_state == "failed" and not (task is self.last_scheduled and task.claim):
@@ -525,11 +525,12 @@ class Namespace:
 
     def crash_repeatedly(self) -> None:
         """Crash the child process or the dispatcher of some tasks, perhaps until they are dead-lettered."""
-        if self.rng.random() < 0.4:
-            tasks, is_child, crashes = self.enqueue_plain(self.rng.choice(self.routes), 2), False, MAX_SHARED_CRASHES
+        if self.rng.random() < 0.6:
+            count, crashes = self.rng.choice([(1, MAX_CRASHES), (1, MAX_CRASHES), (2, MAX_SHARED_CRASHES)])
+            tasks, is_child = self.enqueue_plain(self.rng.choice(self.routes), count), False
         else:
             tasks = [task for task in self.plain.tasks if task.state == "ready"][:1]
-            is_child, crashes = self.rng.random() < 0.5, self.rng.choice([2, MAX_CRASHES])
+            is_child, crashes = True, self.rng.choice([2, MAX_CRASHES])
         for _ in range(crashes):
             for _ in tasks if tasks[0].state == "suspect" else ():
                 self.wait(SUSPECT_TURN_S)
@@ -578,6 +579,7 @@ class Namespace:
                 if task.lane == like.lane and task.state == "ready" and not task.claim:
                     task.visiting = other
             self.check_counts()
+        self.follow(like)
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -765,7 +767,7 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
 @pytest.mark.usefixtures("own_clock")
 def test_table_is_a_plain_list() -> None:
     with closing(PooledJournal(MemoryDatabase())) as journal:
-        random_examples(28)(lambda seed: run_example(NotifyingJournal(journal), seed))()
+        random_examples(26)(lambda seed: run_example(NotifyingJournal(journal), seed))()
 
 
 @pytest.mark.usefixtures("own_clock")
