@@ -204,7 +204,8 @@ class Example:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         self.limit = rng.choice([SMALL_LIMIT, 1_000, 1_000])
         self.calls_until_fault = rng.choice([1, 2, 4, 8])
-        self.target = rng.choice([stage for stage in self.script.stages() if stage.server != "reduce"])
+        stages = [stage for stage in self.script.stages() if stage.server != "reduce"]
+        [self.target] = rng.choices(stages, [4 if stage.server in ("parallel", "scatter") else 1 for stage in stages])
         """The fault strikes during a call of this stage."""
         self.cancelled: set[bytes] = set()
         self.stalled_ns, self.busy_until, self.crashes = 0, 0, 0
@@ -214,7 +215,7 @@ class Example:
         self.allows_at_most_once = not (self.reduces or may_lose_part)
         self.servers: list[ScriptedServer] = []
         for name in self.names:
-            for _ in range(rng.choice([1, 1, 2, 2, 2, 3, 5])):
+            for _ in range(rng.choice([1, 2, 2, 3, 3, 5] if name == self.target.server else [1, 1, 2, 2, 3])):
                 self.start_server(name)
         self.world.run(50 * MS)
         self.clients = [Client(self.world, CLIENT), Client(self.world, OTHER_CLIENT)]
