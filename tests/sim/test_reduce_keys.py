@@ -1,5 +1,7 @@
 """A reduction groups messages as a dict would, wherever the keys are computed and merged."""
 
+import pickle
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -12,7 +14,7 @@ import pydantic
 import pytest
 
 import palm
-from palm import ReduceServer
+from palm import MapReduceServer, ReduceServer
 from palm.core.client import reduction_merge
 from palm.core.client.reduction_merge import TableMerge
 from palm.core.reduction.folding import fold_tables
@@ -92,6 +94,39 @@ def test_keys_are_compared_as_in_python(kind, keys, request_bytes, monkeypatch):
     with simulate(kind, name="keys", seed=1) as sim:
         results = list(sim.client().map([b"%d" % number for number in range(2 * len(keys))], "keys.join"))
     assert results == list(map(b" ".join, groups.values()))
+
+
+@pytest.mark.parametrize(("span", "min_keys_to_partition"), [(1, 100), (7, 1), (100, 100)])
+@pytest.mark.parametrize(
+    ("hint", "codec", "keys"),
+    [
+        (Any, "pickle", TYPED),
+        (Any, "json", [1, 1.0, True, -0.0, 0, False, "1"]),
+        (Decimal, "json", [Decimal("1.0"), Decimal("1.00"), Decimal(1)]),
+        (datetime, "json", [NOON, NOON.astimezone(timezone(timedelta(hours=2)))]),
+        (Place, "json", [Place("a", "first"), Place("b"), Place("a", "second")]),
+    ],
+)
+def test_map_reduce_keeps_the_first_of_equal_keys(hint, codec, keys, span, min_keys_to_partition, monkeypatch):
+    """Equal keys can differ, so the one in the result must not depend on where the tables are cut."""
+    monkeypatch.setattr("palm.runtime.user_code.queues.map_folding.MAX_SPAN", span)
+    monkeypatch.setattr("palm.runtime.user_code.queues.map_folding.MIN_KEYS_TO_PARTITION", min_keys_to_partition)
+
+    class Count(MapReduceServer):
+        def map(self, number: int) -> Iterator[tuple[hint, int]]:
+            yield keys[number], 1
+
+        @palm.function(codec=codec)
+        def add(self, one: int, other: int) -> int:
+            return one + other
+
+    with simulate(Count, name="count", seed=1) as sim:
+        if codec == "pickle":
+            results = list(map(pickle.loads, sim.client().map(range(len(keys)), "count.add")))
+        else:
+            results = list(sim.client().map(range(len(keys)), "count.add", returns=tuple[hint, int]))
+    expected = [(key, keys.count(key)) for index, key in enumerate(keys) if keys.index(key) == index]
+    assert repr(results) == repr(expected)
 
 
 def test_key_of_an_unknown_class_is_compared_by_its_encoding():

@@ -164,10 +164,10 @@ class MapFolding:
             if has_failed[target]:
                 continue
             try:
-                key, value = decode(pair)
-                if target not in values:
+                _, value = decode(pair)
+                if target not in values:  # keep the first of equal keys, such as 1 and 1.0, as `_fold` does
+                    key, values[target] = decode(tables.values[target])
                     keys.append(key)
-                    _, values[target] = decode(tables.values[target])
             except Exception as error:  # a type's own validators can raise anything
                 raise BadFrame(f"a partial result does not have the types of this worker's hints: {error}") from error
             try:
