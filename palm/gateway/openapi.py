@@ -89,7 +89,10 @@ _SCHEMAS = {
         "type": "object",
         "description": "One line of a streamed response: a result or an error",
         "properties": {
-            "message": {"type": "integer", "description": "The index of the message in the request, from 0"},
+            "message": {
+                "type": ["integer", "null"],
+                "description": "The index of the message or of a reduction's result, from 0. Null for a failed result",
+            },
             "text": _STRING,
             "base64": _STRING | {"description": "Replaces text if the result is not UTF-8"},
             "error": _PROBLEM,

@@ -70,26 +70,28 @@ class ResultDecoder:
             return self._codec.decoder_for(results)
         return self._codec.decode
 
-    def decode(self, sequence: int, result: bytes, stage: object) -> Any:
-        """Decode a result. `stage` identifies the stage of the route that produced the result. Raises MessageFailed if
-        the result is not of the expected type.
+    def decode(self, sequence: int | None, result: bytes, stage: object) -> Any:
+        """Decode a result. `stage` identifies the stage of the route that produced the result, and `sequence` is None
+        if it belongs to no single message. Raises MessageFailed if the result is not of the expected type.
         """
         if self._codec is None:
             return tidy(result) if self.has_marks else result
         try:
             return self._codec.decode(convert(result, self.source_form, self._form))
         except BadPayload as error:
+            subject = "a result" if sequence is None else f"the result of message {sequence}"
             failure = MessageFailed(
-                f"the result of message {sequence} from {stage} is not the {self._codec.kind} that `returns` asks for: "
-                f"{error}"
+                f"{subject} from {stage} is not the {self._codec.kind} that `returns` asks for: {error}"
             )
             failure.sequence, failure.definite = sequence, False
             raise failure from error
 
-    def try_decode(self, sequence: int, result: bytes, stage: object) -> tuple[Any, bool]:
-        """Return `(value, True)`, or `(error, False)` if the result cannot be decoded."""
+    def try_decode(self, sequence: int, result: bytes, stage: object, is_reduced: bool) -> tuple[Any, bool]:
+        """Return `(value, True)`, or `(error, False)` if the result cannot be decoded. If `is_reduced`, `sequence`
+        numbers the results of a reduction instead of the job's messages.
+        """
         try:
-            return self.decode(sequence, result, stage), True
+            return self.decode(None if is_reduced else sequence, result, stage), True
         except MessageFailed as error:
             return error, False
 

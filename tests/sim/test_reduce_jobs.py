@@ -13,7 +13,7 @@ import palm
 from palm import DeadLettered, DeadlineExpired, HandlerFailed, JobCancelled, ReduceServer, RegisteredServer, WaitTimeout
 from palm.core.client import reduction_merge
 from palm.core.client.node import ClientNode
-from palm.errors import BadRequest
+from palm.errors import BadRequest, MessageFailed
 from palm.testing.simulate import simulate
 
 
@@ -337,3 +337,32 @@ def test_rejected_first_payload_fails_its_key_and_no_other_message(server) -> No
         total, error = sorted(results, key=lambda result: isinstance(result, Exception))
     assert total == 4 and "key b'even'" in str(error) and "negative: -2" in str(error)
     assert results.job.ledger.failed == 1 and results.job.ledger.adds_up
+
+
+class Repeat(RegisteredServer):
+    def once(self, payload):
+        return payload
+
+    def twice(self, payload):
+        yield from (payload, payload)
+
+
+@pytest.mark.parametrize("reading", ["results", "outcomes", "named job"])
+@pytest.mark.parametrize(("after", "copies"), [([], 1), (["repeat.once"], 1), (["repeat.twice"], 2)])
+def test_reduced_result_that_does_not_fit_returns_blames_no_message(reading, after, copies):
+    """The second result is made from the third and fourth messages, so its own number would name an innocent one."""
+    payloads, route = ["1", "1", "x", "x"], ["join.both", *after]
+    with simulate(Join, name="join") as sim:
+        if after:
+            sim.serve(Repeat, name="repeat")
+        if reading == "results":
+            results = list(sim.client().map(payloads, route, returns=int, errors="yield", ordered=True))
+            assert results[:copies] == [11] * copies
+            errors = results[copies:]
+        elif reading == "outcomes":
+            errors = [outcome.error for outcome in sim.client().map(payloads, route, returns=int).outcomes()]
+        else:
+            errors = [outcome.error for outcome in sim.client().run("job", payloads, route, returns=int).outcomes()]
+    errors = [error for error in errors if isinstance(error, MessageFailed)]
+    assert {error.sequence for error in errors} == {None}
+    assert all(str(error).startswith(f"a result from {route[-1]} is not the int") for error in errors)

@@ -39,7 +39,7 @@ def decode_outcome(outcome: Outcome, decoder: ResultDecoder, stage: object) -> O
     outcome's error.
     """
     try:
-        outcome.results = [decoder.decode(outcome.sequence or 0, result, stage) for result in outcome.results]
+        outcome.results = [decoder.decode(outcome.sequence, result, stage) for result in outcome.results]
     except MessageFailed as error:
         outcome.results, outcome.error = [], error
     return outcome

@@ -85,6 +85,8 @@ class ResultBuffer:
         """Successful results, which the caller can read without calling `pop`. The caller must empty this queue
         before calling `pop` again.
         """
+        self.is_reduced = False
+        """Whether the batch that the caller is reading holds the results of a reduction."""
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
@@ -220,7 +222,7 @@ class ResultBuffer:
                 return False
             self._start_reading(chunk)
         step = self.report_interval
-        if type(self._sequences) is ReducedIndexes:
+        if self.is_reduced:
             # A reduction can emit many windows of results at once. Frequent reports could not reopen the window.
             step = max(step, min(MAX_REDUCED_STEP, (len(self._values) - self._index) // 8))
         self._stop = min(len(self._values), self._index + step)
@@ -234,6 +236,7 @@ class ResultBuffer:
         """
         sequences, payloads, statuses = chunk
         self._has_only_results = statuses is None
+        self.is_reduced = type(sequences) is ReducedIndexes
         if statuses is not None and Status.MANY in statuses:
             if len(sequences) > 1:
                 alone = [index for index, status in enumerate(statuses) if status == Status.MANY]

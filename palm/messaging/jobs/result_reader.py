@@ -46,7 +46,7 @@ class ResultReader:
             sequence, value = item
             is_result = isinstance(value, bytes)
             if is_result and job.decoder is not None:
-                value, is_result = job.decoder.try_decode(sequence, value, job.route[-1])
+                value, is_result = job.decoder.try_decode(sequence, value, job.route[-1], job.buffer.is_reduced)
                 if not is_result and sequence != self._last_undecodable:
                     self._last_undecodable = sequence  # the results of one message are consecutive
                     job.undecodable += 1
