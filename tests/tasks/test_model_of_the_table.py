@@ -459,6 +459,18 @@ class Namespace:
             else:
                 self.wait(SCHEDULE_S if task is self.last_scheduled else 0)
 
+    def claim_the_rest(self) -> None:
+        """Replay and claim what is left, because only a claim shows a task's input and its counts of tries."""
+        self.check()
+        for task in [task for task in self.plain.existing("failed") if task.stage and task.replay_from == "stage"]:
+            if self.plain.exists(task):
+                self.replay(task)
+                self.check()
+        for task in self.plain.tasks[:]:
+            if task.state == "ready" and task.tries:
+                self.claim(task, 5)
+                self.check()
+
     def end_stale_claim(self) -> None:
         """Store an outcome for a claim that has ended or was taken over, which must change nothing."""
         if self.ended:
@@ -744,6 +756,8 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
         step = next(filter(namespace.is_useful, rng.sample(steps, len(steps))), "wait")
         getattr(namespace, step)()
         namespace.check()
+    main.set_time(Clock.now)
+    main.claim_the_rest()
 
 
 @pytest.mark.reaches(
