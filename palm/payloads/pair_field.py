@@ -59,6 +59,20 @@ class PairField:
     def copy(self, value: Any) -> Any:
         return self.round_trip(value)[0]
 
+    def to_plain(self, column: list[Any], *, was_yielded: bool) -> list[Any]:
+        """Return the values with exactly the types of a plain hint. Raises BadPair for a value that would change, and
+        for a yielded buffer, which the generator may have overwritten since.
+        """
+        if self.is_plain(column):
+            return column
+        copies = list(map(self.copy, column))
+        try:
+            if was_yielded:
+                hash(tuple(column))
+        except (TypeError, ValueError) as error:  # a bytearray, or a memoryview of one
+            raise BadPair(f"yielded a mutable buffer in a {self._name}: convert it with bytes()") from error
+        return copies
+
 
 def _scalars_of(hint: Any) -> set[type]:
     if get_origin(hint) is not tuple:

@@ -7,7 +7,8 @@ therefore handles the tables like those of any other reduction.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from operator import itemgetter
 from types import GenericAlias
 from typing import Any, get_args
 
@@ -20,6 +21,9 @@ from palm.payloads.pair_field import BadPair, PairField
 
 ENTRY_BYTES = 24
 """The size of a table's entry without its key and value."""
+
+MAX_SHORT_INT = 10**11 - 1
+"""The largest magnitude of an integer that `_number_bytes` covers."""
 
 _DICT_ITEMS: Any = type({}.items())
 _JSON = msgspec.json.Encoder()
@@ -51,7 +55,7 @@ class PairCodec:
 
     def read(self, pairs: Any) -> tuple[list[Any], list[Any], int]:
         """Return the keys and values that `map` has produced, and the encoded size of the values unless they are
-        numbers. No mutable value is shared with the caller or with another pair. Raises BadPair for an invalid pair.
+        short numbers. No mutable value is shared with the caller or another pair. Raises BadPair for an invalid pair.
         """
         if isinstance(pairs, Mapping):
             pairs = pairs.items()
@@ -60,8 +64,10 @@ class PairCodec:
         keys: list[Any] = []
         values: list[Any] = []
         size_bytes, has_plain_keys, has_plain_values = 0, self._has_plain_keys, bool(self.value.scalars)
+        was_yielded = type(pairs) not in (list, tuple, _DICT_ITEMS)
         if type(pairs) is _DICT_ITEMS and has_plain_keys and has_plain_values:
-            keys, values, pairs = list(pairs.mapping), list(pairs.mapping.values()), None
+            # Not from `pairs.mapping`, because a subclass of dict may list its keys and values in different orders.
+            keys, values, pairs = list(map(itemgetter(0), pairs)), list(map(itemgetter(1), pairs)), None
         for pair in () if pairs is None else pairs:
             if not isinstance(pair, tuple | list) or len(pair) != 2:
                 raise BadPair(f"produced {type(pair).__name__} where a (key, value) pair is needed")
@@ -71,12 +77,12 @@ class PairCodec:
                 size_bytes += len(encoded)
             keys.append(key if has_plain_keys else self._key_for(key))
             values.append(value)
-        if has_plain_keys and not self.key.is_plain(keys):
-            keys = list(map(self.key.copy, keys))
+        if has_plain_keys:
+            keys = self.key.to_plain(keys, was_yielded=was_yielded)
         if has_plain_values:
-            if not self.value.is_plain(values):
-                values = list(map(self.value.copy, values))
-            size_bytes = 0 if self._number_bytes else len(_JSON.encode(values))
+            values = self.value.to_plain(values, was_yielded=was_yielded)
+            if not self._number_bytes or _has_long_int(values, self.value.hint):
+                size_bytes = len(_JSON.encode(values))
         return keys, values, size_bytes
 
     def _key_for(self, key: Any) -> Any:
@@ -133,6 +139,14 @@ class PairCodec:
             return EncodedKey(pickle.dumps(key), ""), value
         comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
         return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
+
+
+def _has_long_int(column: Sequence[Any], hint: Any) -> bool:
+    if not column:
+        return False
+    if items := get_args(hint):
+        return any(map(_has_long_int, zip(*column, strict=True), items))
+    return hint is int and max(max(column), -min(column)) > MAX_SHORT_INT
 
 
 def _number_bytes(hint: Any) -> int:

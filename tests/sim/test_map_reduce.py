@@ -24,6 +24,7 @@ from palm.core.reduction import folding
 from palm.errors import BadRequest, MessageFailed
 from palm.runtime.user_code.queues import map_folding
 from palm.testing.simulate import Simulation, simulate
+from palm.wire.fold import encode_table
 from tests.support.examples import seeds
 
 SEEDS = seeds(12)
@@ -209,6 +210,48 @@ def test_values_that_user_code_keeps_are_never_changed():
     server = server_for(str, list[int], pairs_of, lambda a, b: constant if a == b == [0] else extend(a, b))
     assert run(server, [0], tuple[str, list[int]], instances=1) == ([("a", [0, 1]), ("b", [0, 1])], [])
     assert constant == [0]
+
+
+@pytest.mark.parametrize("view", [lambda buffer: buffer, memoryview])
+@pytest.mark.parametrize(
+    ("key_hint", "pair_with"),
+    [
+        (bytes, lambda buffer: (buffer, b"v")),
+        (bytes, lambda buffer: (b"k", buffer)),
+        (tuple[bytes, int], lambda buffer: ((buffer, 1), b"v")),
+    ],
+)
+def test_buffer_that_a_generator_could_reuse_is_refused(key_hint, pair_with, view):
+    """Scalars are not copied as they are yielded, so each pair would get the buffer's last content."""
+
+    def pairs_of(_):
+        buffer = bytearray(1)
+        for buffer[0] in b"abc":
+            yield pair_with(view(buffer))
+
+    results, [error] = run(server_for(key_hint, bytes, pairs_of, bytes.__add__), [0], bytes, instances=1)
+    assert results == [] and error.sequence == 0 and "convert it with bytes()" in str(error)
+
+
+def test_buffers_in_a_returned_list_are_accepted():
+    server = server_for(bytes, int, lambda _: [(word, 1) for word in bytearray(b"a b a").split()], int.__add__)
+    assert run(server, [0], tuple[bytes, int], instances=1) == ([(b"a", 2), (b"b", 1)], [])
+
+
+def test_dict_that_iterates_in_its_own_order_keeps_each_value_with_its_key():
+    class Sorted(dict):
+        def __iter__(self):
+            return iter(sorted(self.keys()))
+
+    server = server_for(str, int, lambda _: Sorted(b=1, a=2), int.__add__)
+    assert run(server, [0], tuple[str, int], instances=1) == ([("a", 2), ("b", 1)], [])
+
+
+def test_keys_with_the_same_text_arrive_in_one_order_whether_or_not_tables_are_partitioned(monkeypatch):
+    server = server_for(int | str, int, lambda _: [(key, 1) for n in range(9) for key in (n, str(n))], int.__add__)
+    whole = run(server, range(2), tuple[int | str, int], instances=1)
+    monkeypatch.setattr(map_folding, "MIN_KEYS_TO_PARTITION", 1)
+    assert run(server, range(2), tuple[int | str, int], instances=1) == whole
 
 
 def test_dataclass_without_equality_is_accepted():
@@ -481,6 +524,33 @@ def test_table_ends_before_it_outgrows_a_message(spans, monkeypatch):
     server = server_for(str, str, lambda n: [("k", "x" * 500)], max)
     assert run(server, range(40), tuple[str, str], instances=1) == ([("k", "x" * 500)], [])
     assert max(spans) == 3
+
+
+@pytest.fixture
+def small_tables(monkeypatch):
+    """Limit the tables of messages to 40,000 bytes. Merges are not limited."""
+    monkeypatch.setattr(map_folding, "MAX_TABLE_BYTES", 35_000)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.PAYLOAD_CEILING_BYTES", 40_000)
+    monkeypatch.setattr(
+        "palm.runtime.user_code.queues.fold.RunningFold._encode_table", lambda _, t, __: encode_table(t)
+    )
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [(int, 2**256), (int, -(2**256)), (tuple[float, int], (0.5, 2**512)), (str, "x" * 80)],
+    ids=["int", "negative", "tuple", "str"],
+)
+def test_no_message_fails_because_its_table_has_large_values(hint, value, small_tables):
+    server = server_for(int, hint, lambda n: dict.fromkeys(range(20 * n, 20 * n + 20), value), max)
+    assert run(server, range(60), tuple[int, hint], instances=1)[1] == []
+
+
+def test_no_message_fails_because_its_table_has_many_errors(small_tables):
+    server = server_for(int, int, lambda n: [(n, 1), (-1 - n, 1), (-1 - n, 0)], int.__floordiv__)
+    results, errors = run(server, range(150), tuple[int, int], instances=1)
+    assert results == [(n, 1) for n in range(150)]
+    assert [(error.sequence, error.kind) for error in errors] == [(None, "ZeroDivisionError")] * 150
 
 
 def test_message_with_more_keys_than_a_table_holds_fails_alone(monkeypatch):

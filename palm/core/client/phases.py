@@ -43,6 +43,7 @@ class Phase:
     """The state of a section of a job's route that ends at a reduce server."""
 
     def __init__(self, every: int, *, maps: bool = False) -> None:
+        self.maps = maps
         self.reduction = Reduction(every, merges_by_size=maps)
         self.absorbed = 0
         """The number of messages that have been combined into a partial result but have not ended yet. A message stays

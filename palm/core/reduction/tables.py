@@ -112,11 +112,17 @@ class Table:
             for keys, values, firsts in zip(*columns, strict=True)
         ]
 
-    def delivery_order(self) -> list[int]:
-        """Return the indices of the entries, sorted by the first message with their key, and then by key."""
+    def delivery_order(self, *, by_identity: bool = False) -> list[int]:
+        """Return the indices of the entries, sorted by the first message with their key, and then by key.
+
+        Keys with the same encoding, such as `1` and `"1"`, keep the table's order unless `by_identity` is true.
+        """
         first_at, key_at = self.firsts.__getitem__, self.keys.__getitem__
         order: list[int] = []
-        for _, indices in groupby(sorted(range(len(self.keys)), key=first_at), first_at):
+        entries: Iterable[int] = range(len(self.keys))
+        if by_identity and self.identities and any(self.identities):
+            entries = sorted(entries, key=self.identities.__getitem__)
+        for _, indices in groupby(sorted(entries, key=first_at), first_at):
             order += sorted(indices, key=key_at)  # twice as fast as one sort by pairs
         return order
 

@@ -111,6 +111,8 @@ class MapFolding:
                     if key not in partial.failed:
                         [encoded_key], _ = self._codec.table_keys([key])
                         partial.failed[key] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                        # Counted twice, to leave room for the next message's errors, which cannot be estimated.
+                        partial.size_bytes += 2 * len(partial.failed[key])
                     if self._is_cancelled():  # further calls would count as clean-up, and run to their end
                         skipped = dict(pairs)
                         table.update(skipped)
