@@ -553,6 +553,24 @@ def test_no_message_fails_because_its_table_has_many_errors(small_tables):
     assert [(error.sequence, error.kind) for error in errors] == [(None, "ZeroDivisionError")] * 150
 
 
+@pytest.mark.parametrize("span", [1, 100])
+def test_long_errors_of_many_keys_do_not_fail_the_other_keys(span, monkeypatch):
+    """With a span of 1, the errors arise in a merge."""
+    monkeypatch.setattr(map_folding, "MAX_SPAN", span)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.PAYLOAD_CEILING_BYTES", 100_000)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.MAX_DETAILED_ERROR_BYTES", 12_000)
+
+    def refuse(one, other):
+        raise ValueError("x" * 2_000)
+
+    server = server_for(int, int, lambda n: dict.fromkeys([n, *range(2, 52)], 1), refuse)
+    results, errors = run(server, range(2), tuple[int, int], instances=1)
+    assert results == [(0, 1), (1, 1)]
+    assert [error.kind for error in errors] == ["ValueError"] * 50
+    assert all("': xxx" in error.text for error in errors)
+    assert {"in refuse" in error.remote_traceback for error in errors} == {True, False}
+
+
 def test_message_with_more_keys_than_a_table_holds_fails_alone(monkeypatch):
     monkeypatch.setattr(map_folding, "MAX_KEYS", 3)
     monkeypatch.setattr("palm.runtime.user_code.queues.fold.MAX_KEYS", 3)

@@ -41,8 +41,13 @@ from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.queues.map_folding import MapFolding
 from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.failure import encode_failure
+from palm.wire.failure import encode_failure, shorten
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
+
+MAX_DETAILED_ERROR_BYTES = PAYLOAD_CEILING_BYTES // 8
+"""Once the errors of a map-reduce's batch total this much, further ones are shortened so that its tables still fit."""
+
+SHORT_ERROR_TEXT_BYTES = 200
 
 
 class ReductionSettings(NamedTuple):
@@ -214,6 +219,7 @@ class FoldCall(RunningFold):
     ) -> None:
         super().__init__(context, name, effect)
         self.maps = pairs is not None
+        self._error_bytes = 0
         function: Any = context.outcomes.function(name)  # a reducer takes two payloads
         check_first = getattr(function, DECODER_ATTRIBUTE, None)
         checked_value = partial(_checked_value, self._limit)
@@ -302,7 +308,12 @@ class FoldCall(RunningFold):
         return self._error_for(index, user_error, key)
 
     def _error_for(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
-        return self._fail_key(index, key, self._user_failure(user_error, self.attempt(index)))
+        failure = self._user_failure(user_error, self.attempt(index))
+        if self.maps and self._error_bytes > MAX_DETAILED_ERROR_BYTES:
+            failure = failure._replace(text=shorten(failure.text, SHORT_ERROR_TEXT_BYTES), remote_traceback="")
+        encoded = self._fail_key(index, key, failure)
+        self._error_bytes += len(encoded)
+        return encoded
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         hook = "map" if self.maps else "key"
