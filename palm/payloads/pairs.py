@@ -7,8 +7,7 @@ therefore handles the tables like those of any other reduction.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
-from operator import itemgetter
+from collections.abc import Callable, Mapping
 from types import GenericAlias
 from typing import Any, get_args
 
@@ -22,10 +21,8 @@ from palm.payloads.pair_field import BadPair, PairField
 ENTRY_BYTES = 24
 """The size of a table's entry without its key and value."""
 
-MAX_SHORT_INT = 10**11 - 1
-"""The largest magnitude of an integer that `_number_bytes` covers."""
-
 _DICT_ITEMS: Any = type({}.items())
+_DICT_VIEWS: Any = type({}.keys()), type({}.values())
 _JSON = msgspec.json.Encoder()
 _RAW_PAIR = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw])
 
@@ -54,8 +51,8 @@ class PairCodec:
     # -- from `map` ---------------------------------------------------------------------------------------------------
 
     def read(self, pairs: Any) -> tuple[list[Any], list[Any], int]:
-        """Return the keys and values that `map` has produced, and the encoded size of the values unless they are
-        short numbers. No mutable value is shared with the caller or another pair. Raises BadPair for an invalid pair.
+        """Return the keys and values that `map` has produced, and a bound on what the values add to `size_of`. No
+        mutable value is shared with the caller or with another pair. Raises BadPair for an invalid pair.
         """
         if isinstance(pairs, Mapping):
             pairs = pairs.items()
@@ -66,8 +63,10 @@ class PairCodec:
         size_bytes, has_plain_keys, has_plain_values = 0, self._has_plain_keys, bool(self.value.scalars)
         was_yielded = type(pairs) not in (list, tuple, _DICT_ITEMS)
         if type(pairs) is _DICT_ITEMS and has_plain_keys and has_plain_values:
-            # Not from `pairs.mapping`, because a subclass of dict may list its keys and values in different orders.
-            keys, values, pairs = list(map(itemgetter(0), pairs)), list(map(itemgetter(1), pairs)), None
+            key_view, value_view = pairs.mapping.keys(), pairs.mapping.values()
+            # A subclass of dict may have its own methods, which list the keys and the values in different orders.
+            if (type(key_view), type(value_view)) == _DICT_VIEWS:
+                keys, values, pairs = list(key_view), list(value_view), None
         for pair in () if pairs is None else pairs:
             if not isinstance(pair, tuple | list) or len(pair) != 2:
                 raise BadPair(f"produced {type(pair).__name__} where a (key, value) pair is needed")
@@ -81,8 +80,9 @@ class PairCodec:
             keys = self.key.to_plain(keys, was_yielded=was_yielded)
         if has_plain_values:
             values = self.value.to_plain(values, was_yielded=was_yielded)
-            if not self._number_bytes or _has_long_int(values, self.value.hint):
-                size_bytes = len(_JSON.encode(values))
+            size_bytes = len(_JSON.encode(values))
+            if self._number_bytes:  # `size_of` covers a digit and its comma, so small counts never fill a table
+                size_bytes -= 2 * len(values)
         return keys, values, size_bytes
 
     def _key_for(self, key: Any) -> Any:
@@ -139,14 +139,6 @@ class PairCodec:
             return EncodedKey(pickle.dumps(key), ""), value
         comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
         return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
-
-
-def _has_long_int(column: Sequence[Any], hint: Any) -> bool:
-    if not column:
-        return False
-    if items := get_args(hint):
-        return any(map(_has_long_int, zip(*column, strict=True), items))
-    return hint is int and max(max(column), -min(column)) > MAX_SHORT_INT
 
 
 def _number_bytes(hint: Any) -> int:
