@@ -82,7 +82,7 @@ def test_prefetched_results_equal_those_that_are_decoded_alone(returns, samples)
     decoder = ResultDecoder(returns)
     for results in product(samples, repeat=3):
         expected = []
-        for value, is_valid in (decoder.try_decode(0, result, "") for result in results):
+        for value, is_valid in (decoder.try_decode(0, result, "", False) for result in results):
             if not is_valid:
                 break
             expected.append(value)
