@@ -1,0 +1,5 @@
+import optuna
+
+
+def prepare(sim):
+    optuna.storages.RDBStorage("sqlite:///studies.db")  # creates the tables
