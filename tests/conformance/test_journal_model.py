@@ -15,6 +15,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from random import Random
 from typing import NamedTuple
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -166,7 +167,7 @@ class Model:
     def __init__(self, rng: Random, url: str, other) -> None:
         self.rng, self.url, self.other = rng, url, other
         self.is_sqlite = other.dialect == "sqlite"
-        self.journal = open_journal(f"{url}.link" if self.is_sqlite else f"{url}?application_name=model")
+        self.journal = self._open()
         self.rows: Rows = {}
         self.readers: list[tuple[ExitStack, Transaction, Rows]] = []
         self.subscribers: list[Subscriber] = []
@@ -175,6 +176,9 @@ class Model:
         """The channels that have a listener."""
         with other.transaction() as tx:
             tx.execute("DELETE FROM palm_notes")
+
+    def _open(self):
+        return open_journal(f"{self.url}.link" if self.is_sqlite else f"{self.url}?application_name=model")
 
     def new_row(self) -> tuple:
         text = self.rng.choice(["", "it's", "100% ?", "%s", "\\'; --", "ünï"])
@@ -318,6 +322,19 @@ class Model:
         self.rows[6] = rows[1]
         reach("a forked child commits")
 
+    def start_during_outage(self) -> None:
+        """A new journal cannot connect for its first transactions, which also check the schema."""
+        self.close()
+        self.journal = self._open()
+        refusal = JournalError("connection refused", "unavailable")
+        with patch.object(type(self.journal._database), "connect", side_effect=refusal):
+            for read_only in False, True:
+                with failing("unavailable"), impatient(), self.journal.transaction(read_only=read_only):
+                    pass
+        self.subscribe()
+        self.commit()
+        self.fill_pool()
+
     def close_and_use_again(self) -> None:
         self.close()
         for _ in range(3):
@@ -407,7 +424,7 @@ def test_transactions_are_atomic_however_they_end(database: str, tmp_path: Path,
         rules += [model.ignore_failed_statement, model.write_in_read_only_transaction, model.open_or_close_reader]
         steps = rng.choices([*rules, model.replace_subscriber], k=80) + [model.subscribe] * 2
         steps += [model.fill_pool, model.wait_for_lock_in_vain, model.lose_connections, model.close_and_use_again]
-        steps += [model.fork] * (seed % 4 == 0)
+        steps += [model.start_during_outage] + [model.fork] * (seed % 4 == 0)
         try:
             for step in model.subscribe, *rng.sample(steps, len(steps)):
                 step()

@@ -16,9 +16,11 @@ from typing import NamedTuple
 import pytest
 
 import palm
+from palm.tasks.table import TaskTable
 from palm.testing import simulate
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
+from tests.tasks.steps import on_table
 
 RETRIES = {"patient": 2, "brittle": 0}
 BACKOFF_S, MAX_CRASHES = 4, 5
@@ -101,7 +103,13 @@ def generate_plan(rng: Random) -> Plan:
     return Plan(functions, script, rng.choice([{}, expires, expires, expires | {"delay": 2 * EXPIRES_S}, {"key": "k"}]))
 
 
+def enqueue(client: palm.Client, plan: Plan) -> palm.Task:
+    route = [f"scripted.{name}" for name in plan.functions]
+    return client.enqueue(route, {"script": plan.script, "stage": 0}, **plan.options)
+
+
 @pytest.mark.reaches(
+    "a retry and a new task are due at once",
     "a stage follows one that was retried",
     "a retry is due after the time to start",
     "a dead letter is replayed, and crashes again",
@@ -114,12 +122,17 @@ def test_tries_are_those_of_a_plain_loop(seed: int) -> None:
     with simulate(Scripted, name="scripted", seed=seed) as sim:
         client = sim.client()
         client.enqueue("scripted.patient", {"script": [], "stage": 0}).result()  # the servers have started
-        tasks = [
-            client.enqueue(
-                [f"scripted.{name}" for name in plan.functions], {"script": plan.script, "stage": 0}, **plan.options
-            )
-            for plan in plans
-        ]
+        tasks = [enqueue(client, plan) for plan in plans]
+        # After a pause, tasks at different tries are due at once, and are claimed together.
+        sim.run(1)
+        on_table(client, TaskTable.pause, "")
+        sim.run(4 * BACKOFF_S)
+        plans.append(generate_plan(rng)._replace(options={}))
+        tasks.append(enqueue(client, plans[-1]))
+        first_runs = {(plan.functions[0], *plan.script[:1]) for plan in plans[:-1] if "delay" not in plan.options}
+        if plans[-1].functions[0] == "patient" and ("patient", "raise") in first_runs:
+            reach("a retry and a new task are due at once")
+        on_table(client, TaskTable.resume, "")
         for task, plan in zip(tasks, plans, strict=True):
             runs, errors = expected_course(plan)
             for error in errors:
