@@ -11,8 +11,10 @@ from itertools import product
 import pytest
 
 from palm import RegisteredServer
+from palm.sim.timeline.explain import location
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
+from palm.sim.user_code.origin import SourceLine
 from palm.testing import explore
 
 COLUMNS = ", ".join(f'"shop_user"."column_{number}"' for number in range(20))
@@ -102,3 +104,8 @@ def test_statements_overlap_if_and_only_if_the_write_changes_what_the_read_retur
         [mine], [theirs] = targets_of(step(*reading)), targets_of(step(*writing))
         assert mine.overlaps(theirs) == (database.execute(*reading).fetchall() != before), (reading, writing)
         database.close()
+
+
+def test_location_names_the_package_of_an_init_file():
+    assert location(SourceLine("/site/shop/orders.py", 7)) == "orders.py:7"
+    assert location(SourceLine("/site/shop/__init__.py", 7)) == "shop/__init__.py:7"

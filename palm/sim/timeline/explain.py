@@ -98,7 +98,12 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
 
 
 def location(source: SourceLine | None) -> str:
-    return "" if source is None else f"{PurePath(source.file).name}:{source.line}"
+    if source is None:
+        return ""
+    path = PurePath(source.file)
+    if path.name == "__init__.py":  # the name alone could be any package's
+        return f"{path.parent.name}/{path.name}:{source.line}"
+    return f"{path.name}:{source.line}"
 
 
 def cite(step: Step) -> str:
