@@ -60,7 +60,7 @@ SETTINGS = {
     "sqlite": {"PRAGMA synchronous": 2, "PRAGMA journal_mode": "wal", "PRAGMA busy_timeout": 10_000},
     "postgresql": {"SHOW idle_in_transaction_session_timeout": "10s", "SHOW synchronous_commit": "on"},
 }
-"""What a write transaction needs to survive a power cut or a frozen process, which this model cannot cause."""
+"""The settings that protect a write transaction from a power cut or a frozen process. The model causes neither."""
 
 Rows = dict[int, tuple]
 

@@ -16,7 +16,7 @@ from palm.testing.harness import NS
 RETRIES = 2
 PART_DEADLINE_NS = 4 * NS
 ACTIONS = ["raise", "recover", "keep raising", "nothing", "split", "dawdle"]
-"""What a function may do instead of returning one result. "recover" raises until its last try."""
+"""A function's alternatives to returning one result. "recover" raises until its last try."""
 KINDS = {
     "plain": "RegisteredServer",
     "other": "RegisteredServer",

@@ -34,7 +34,7 @@ from tests.support.rare_states import reach
 
 
 class Excuses(NamedTuple):
-    """What a kind of fault may cause."""
+    """The effects that the model allows after one kind of fault."""
 
     stall_s: float
     """The longest time for which no function runs although a message is open."""

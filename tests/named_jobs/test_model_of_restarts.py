@@ -64,7 +64,7 @@ RUNNING: list[Job] = []
 
 @dataclass
 class Message:
-    """What the source offers, and what has become of it so far."""
+    """A message from the source, and its state so far."""
 
     sequence: int
     payload: Any

@@ -52,7 +52,7 @@ def start_afresh(journal: Journal) -> None:
 
 
 class TableDispatcher:
-    """It searches the table only in `sweep`, so it misses any work for which a notice is missing or wrong."""
+    """A dispatcher that searches the table only in `sweep`, so it misses work whose notice is missing or wrong."""
 
     def __init__(self, journal: Journal, namespace: str, server: str, id: str) -> None:
         self.journal, self.namespace, self.server, self.id = journal, namespace, server, id

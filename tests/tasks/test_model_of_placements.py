@@ -31,7 +31,7 @@ ENDINGS = ["return"] * 7 + ["raise"] * 3 + ["cancel", "die"] * 2 + ["reject", "n
 
 
 class Run(NamedTuple):
-    """What a function sees."""
+    """The properties of a task that its function observes in one run."""
 
     server: str
     stage: int
