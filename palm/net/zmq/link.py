@@ -113,9 +113,8 @@ class ZmqLink:
         self.descriptor = self._monitor.fileno()
         """The link's most recently opened file descriptor."""
         self._loop.add_reader(self.descriptor, self._read_monitor)
-        self._channel = ZmqChannel(
-            socket, FrameReader(socket, counters, settings.max_frame_bytes, dialed=peer), settings.drain, sink
-        )
+        reader = FrameReader(socket, counters, settings.max_frame_bytes, dialed=peer, read_bytes=settings.read_bytes)
+        self._channel = ZmqChannel(socket, reader, settings.drain, sink)
         self._is_ipv6 = endpoint.startswith("tcp://[")
         socket.set(zmq.IPV6, self._is_ipv6)
         name = _HOST_NAME.fullmatch(endpoint)

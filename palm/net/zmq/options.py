@@ -10,6 +10,7 @@ import zmq
 
 from palm.core.limits import MAX_FRAME_BYTES, QUEUED_BYTES
 from palm.errors import BadRequest
+from palm.net.zmq.reader import READ_BYTES
 
 WILDCARDS: Final = ("*", "0.0.0.0", "::")
 
@@ -55,6 +56,8 @@ class TransportSettings:
     """
     high_water_bytes: int = QUEUED_BYTES
     """Maximum number of bytes queued for each peer, counting both ZeroMQ's internal queue and PALM's own send queue."""
+    read_bytes: int = READ_BYTES
+    """Like `drain`, but a number of bytes."""
 
     def __post_init__(self) -> None:
         if self.bind_host in WILDCARDS and self.advertise_host is None:

@@ -25,7 +25,7 @@ MAX_SKIPPED_PARTS: Final = 2048
 takes about 2 ms, which does not noticeably delay timers.
 """
 READ_BYTES: Final = 64 * 1024
-"""Maximum number of bytes that one `read` call takes from the socket. 64 KiB can hold up to 2,000 messages, which
+"""The default for the number of bytes after which a `read` call stops. 64 KiB can hold up to 2,000 messages, which
 take tens of milliseconds to handle.
 """
 MAX_CACHED_IDS: Final = 4096
@@ -50,6 +50,7 @@ class FrameReader:
         "_get",
         "_known",
         "_max_bytes",
+        "_read_bytes",
         "_throttle",
         "_recv",
         "_recv_id",
@@ -67,6 +68,7 @@ class FrameReader:
         dialed: Peer | None = None,
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
         throttle: ReceiveThrottle | None = None,
+        read_bytes: int = READ_BYTES,
     ) -> None:
         """Create the reader. `max_bytes` limits the size of a whole frame, since libzmq only limits single message
         parts.
@@ -82,6 +84,7 @@ class FrameReader:
         self._counters = counters
         self._dialed = dialed
         self._max_bytes = max_bytes
+        self._read_bytes = read_bytes
         self._known: dict[bytes, Peer] = {}
         self._throttle = throttle or ReceiveThrottle(0)
         self._skipping = False
@@ -92,7 +95,7 @@ class FrameReader:
         """
 
     def read(self, limit: int) -> list[Arrival]:
-        """Read up to `limit` available messages, stopping after `READ_BYTES` bytes, and return them in order, grouped
+        """Read up to `limit` available messages, stopping after `read_bytes` bytes, and return them in order, grouped
         by peer.
 
         Invalid messages are dropped and counted. Receiving fewer than `limit` messages does not mean that the socket is
@@ -101,7 +104,7 @@ class FrameReader:
         frames_of: dict[Peer, list[Frame]] = {}
         self._skip_left = MAX_SKIPPED_PARTS
         self.was_emptied = False
-        enough = self._counters.bytes_received + READ_BYTES
+        enough = self._counters.bytes_received + self._read_bytes
         try:
             while limit and self._counters.bytes_received < enough and (not self._skipping or self._skip()):
                 limit -= 1

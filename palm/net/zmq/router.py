@@ -75,7 +75,14 @@ class RouterSocket:
         throttle = ReceiveThrottle(self.port)
         self._listener = Listener(self._socket, descriptors, counters, throttle)
         sender: Callable[[zmq.Frame], Peer | None] | None = None if guard is None else self._sender
-        reader = FrameReader(self._socket, counters, settings.max_frame_bytes, sender=sender, throttle=throttle)
+        reader = FrameReader(
+            self._socket,
+            counters,
+            settings.max_frame_bytes,
+            sender=sender,
+            throttle=throttle,
+            read_bytes=settings.read_bytes,
+        )
         pressure = Backpressure(self.port, self._listener.connections, counters)
         self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
 
