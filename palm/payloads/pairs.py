@@ -42,10 +42,10 @@ class PairCodec:
         self._number_bytes = _number_bytes(value_hint) if self.value.scalars else 0
         self._scalars = self.key.scalars | self.value.scalars
         # In a text that has both, the strings that need a mark cannot be told from the others.
-        self._is_plain = self._has_plain_keys and bool(self.value.scalars) and not {bytes, str} <= self._scalars
+        self.is_plain = self._has_plain_keys and bool(self.value.scalars) and not {bytes, str} <= self._scalars
         self.decode: Callable[[bytes], tuple[Any, Any]] = self._decode_any
         """Returns the key and the value of an encoded pair. The key can only be encoded again, and not compared."""
-        if self._is_plain:
+        if self.is_plain:
             self.decode = msgspec.json.Decoder(GenericAlias(tuple, (key_hint, value_hint))).decode
 
     # -- from `map` ---------------------------------------------------------------------------------------------------
@@ -92,7 +92,7 @@ class PairCodec:
     def size_of(self, keys: list[Any]) -> int:
         """Return the size of the entries with these keys, each of which is stored twice. Only numeric values count."""
         if self.key.hint is bytes and self._has_plain_keys:
-            key_bytes = sum(map(len, keys)) * 7 // 3  # once in base64
+            key_bytes = len(b"".join(keys)) * 7 // 3  # once in base64
         elif self._has_plain_keys:
             key_bytes = 2 * len(_JSON.encode(keys))
         else:
@@ -112,16 +112,17 @@ class PairCodec:
             keys = _JSON.encode_lines(keys).split(b"\n")[:-1]
         return keys, [""] * len(keys)
 
-    def encode_plain(self, keys: list[Any], values: list[Any]) -> list[bytes] | None:
-        """Encode all pairs at once, or return None if they must go through `encode`."""
-        if not self._is_plain or not self.value.is_plain(values):
-            return None
+    def has_plain(self, values: list[Any]) -> bool:
+        return self.is_plain and self.value.is_plain(values)
+
+    def encode_plain(self, keys: list[Any], values: list[Any]) -> list[bytes]:
+        """Encode all pairs at once. Unless `has_plain` is true for the values, they must go through `encode`."""
         lines = _JSON.encode_lines(zip(keys, values, strict=True))
         if bytes in self._scalars:
             lines = lines.replace(b'",', b'"%b,' % BASE64)
         if bytes in self._scalars and (self.key.hint is not bytes or bytes in self.value.scalars):
             lines = lines.replace(b'"]', b'"%b]' % BASE64)
-        return lines.split(b"\n")[:-1]
+        return lines.splitlines()
 
     def encode(self, key: Any, value: Any) -> bytes:
         """Encode one pair. Raises BadPair if that would change the value."""

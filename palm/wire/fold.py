@@ -6,17 +6,20 @@ results can be joined into one payload without being decoded.
 
 from __future__ import annotations
 
-from itertools import accumulate, chain, pairwise, repeat
+from contextlib import suppress
+from itertools import accumulate, chain, filterfalse, pairwise, repeat
 from typing import Any, Sequence
 
 from google.protobuf.message import DecodeError
 
+from palm.core.message import Failure
 from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
 from palm.core.reduction.tables import PARTITIONS, Table, TableCodec
 from palm.errors import BadFrame
+from palm.wire.columns import Columns, decode_columns, has_columns
 from palm.wire.failure import encode_failure
-from palm.wire.metadata import HAS_PAIRS
+from palm.wire.metadata import ENDS_IN_MAP_REDUCE, HAS_PAIRS
 from palm.wire.palm_pb2 import Fold, KeyIdentities
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
@@ -57,8 +60,13 @@ def _encode_identities(identities: list[str] | None) -> list[KeyIdentities]:
 
 def decode_tables(raw: bytes) -> Table:
     """Decode one or more concatenated partial results, with the entries of failed keys last. Raises `BadFrame` if the
-    data is malformed.
+    data is malformed. Malformed columns become a failed entry instead, because `check_table` lets them pass.
     """
+    if has_columns(raw):
+        try:
+            return Table.concatenate(map(Columns.to_table, decode_columns(raw)))
+        except BadFrame as error:
+            return Table([b""], [encode_failure(Failure("BAD_RESULT", "BadFrame", str(error)))], [0], [True], [""])
     fold = _parse_table(raw)
     failed = [False] * len(fold.key) + [True] * len(fold.failed_key)
     table = Table(fold.key[:], fold.value[:], fold.first[:], failed, _decode_identities(fold))
@@ -66,6 +74,13 @@ def decode_tables(raw: bytes) -> Table:
     table.values += fold.failure
     table.firsts += fold.failed_first
     return table
+
+
+def join_tables(tables: list[bytes]) -> bytes:
+    """Concatenate tables, converting them to one format, because protobuf keeps no order between different fields."""
+    if not all(map(has_columns, filter(None, tables))):
+        tables = [encode_table(decode_tables(table)) if has_columns(table) else table for table in tables]
+    return b"".join(tables)
 
 
 def _decode_identities(fold: Fold) -> list[str] | None:
@@ -86,6 +101,10 @@ def is_partitioned(raw: bytes) -> bool:
 
 def split_partitions(raw: bytes) -> list[bytes]:
     """Return the encoded partitions of any table. Only a table that is not partitioned has to be decoded for this."""
+    if has_columns(raw):
+        with suppress(BadFrame, ValueError):  # unless it is one valid table, `decode_tables` handles it below
+            [columns] = decode_columns(raw)
+            return columns.encode_partitions()
     if not is_partitioned(raw):
         table = decode_tables(raw)
         return list(map(encode_table, table.partition(table.partition_numbers())))
@@ -93,17 +112,37 @@ def split_partitions(raw: bytes) -> list[bytes]:
     return [raw[start:stop] for start, stop in pairwise(ends)]
 
 
+def decode_table(raw: bytes) -> Table:
+    """Decode one partial result. Its partitions may differ in format."""
+    return Table.concatenate(map(decode_tables, _parts_of(raw)))
+
+
+def _parts_of(raw: bytes) -> list[bytes]:
+    return split_partitions(raw) if is_partitioned(raw) else [raw]
+
+
 TABLE_CODEC = TableCodec(
-    encode_table, decode_tables, encode_failure, is_partitioned, split_partitions, join_partitions, HAS_PAIRS
+    encode_table,
+    decode_table,
+    encode_failure,
+    join_tables,
+    has_columns,
+    is_partitioned,
+    split_partitions,
+    join_partitions,
+    HAS_PAIRS,
+    ENDS_IN_MAP_REDUCE,
 )
 
 
 def check_table(raw: bytes) -> None:
-    """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys."""
-    parts = split_partitions(raw) if is_partitioned(raw) else [raw]
+    """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys. Columns are not
+    checked, because that takes as long as decoding them.
+    """
+    parts = _parts_of(raw)
     if len(parts) > 1 and len(_INDEX) + sum(map(len, parts)) != len(raw):
         raise BadFrame("a partial result has data after its last partition")
-    keys = sum(len(fold.key) + len(fold.failed_key) for fold in map(_parse_table, parts))
+    keys = sum(len(fold.key) + len(fold.failed_key) for fold in map(_parse_table, filterfalse(has_columns, parts)))
     if keys > MAX_KEYS:
         raise BadFrame(f"a partial result has {keys} keys; the limit is {MAX_KEYS}")
 

@@ -40,6 +40,9 @@ _TRACE_FIELD = MetadataMessage(trace=bytes(16)).SerializeToString()[:-16]
 HAS_PAIRS = MetadataMessage(has_pairs=True).SerializeToString()
 """Sets `Metadata.has_pairs` when it is appended to a job's other metadata."""
 
+ENDS_IN_MAP_REDUCE = MetadataMessage(ends_in_map_reduce=True).SerializeToString()
+"""Sets `Metadata.ends_in_map_reduce` in the same way."""
+
 TRACE_HEADERS = ("baggage", "tracestate", "traceparent")
 """The W3C tracing headers, in the order in which they are dropped if a message's headers exceed the limits."""
 
@@ -77,6 +80,8 @@ class Metadata(NamedTuple):
     """For a call whose timeout comes first, how long after the message's own deadline the user's deadline is."""
     has_pairs: bool = False
     """Whether the payloads for the route's first stage are the results of a `MapReduceServer`."""
+    ends_in_map_reduce: bool = False
+    """Whether the route's last stage is a `MapReduceServer`, and the client can read `palm.wire.columns`."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -216,6 +221,7 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.progress_stage,
         message.deadline_lag_us * 1_000,
         message.has_pairs,
+        message.ends_in_map_reduce,
     )
 
 

@@ -250,6 +250,22 @@ def test_older_client_calls_a_map_reduce(released: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("scripts", ["old", "old new"])
+def test_map_reduce_follows_a_stage_of_an_older_release(released: str, scripts: str) -> None:
+    """The first stage gets ordinary frames, and the oldest releases drop the job's request for columns."""
+    with cluster() as deployment:
+        for script in scripts.split():
+            echo = deployment.start("run", LETTERS, "--name", "first", script=released if script == "old" else "")
+            echo.wait_for("serves at")
+        deployment.start("run", str(Path(__file__).with_name("numbers_server.py"))).wait_for("serves at")
+        texts = [b" ".join(b"%d" % n for n in range(9_000, -1, -1))] * 40
+        with Client(deployment.endpoint) as client:
+            counts = list(client.map(texts, ["first.echo", "numbers.add"], returns=tuple[int, int]))
+        assert counts == [(n, 40) for n in range(9_000, -1, -1)]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[2:])
 def test_releases_take_turns_at_a_keyed_stream(released: str, tmp_path: Path) -> None:
     """Each quarter of the job has another combination of client and servers, on the same journal."""

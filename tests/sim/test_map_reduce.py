@@ -1,5 +1,6 @@
 """A `MapReduceServer` gives the results of a plain loop, however its messages are grouped into tables."""
 
+import operator
 import pickle
 import time
 from collections import Counter
@@ -8,7 +9,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
-from itertools import pairwise
+from itertools import chain, pairwise
 from random import Random
 from typing import Any, NamedTuple
 
@@ -21,10 +22,12 @@ from palm import MapReduceServer, RegisteredServer
 from palm.core.client import reduction_merge
 from palm.core.client.reduction import Reduction
 from palm.core.reduction import folding
-from palm.errors import BadRequest, MessageFailed
-from palm.runtime.user_code.queues import map_folding
+from palm.errors import BadFrame, BadRequest, MessageFailed
+from palm.payloads.pairs import PairCodec
+from palm.runtime.user_code.queues import map_encoding, map_folding
 from palm.testing.simulate import Simulation, simulate
-from palm.wire.fold import encode_table
+from palm.wire.columns import Columns
+from palm.wire.fold import TABLE_CODEC, encode_table
 from tests.support.examples import seeds
 
 SEEDS = seeds(12)
@@ -82,9 +85,11 @@ KEYS = {
 }
 VALUES = {
     "int": (int, lambda n: n, int.__add__),
+    "huge": (int, lambda n: 2**62 + n, int.__add__),  # four of them no longer fit in columns
     "str": (str, lambda n: f'{n}",', str.__add__),
     "bytes": (bytes, lambda n: b"%d\xff" % n, bytes.__add__),
     "tuple": (tuple[float, int], lambda n: (n, 1), lambda a, b: (a[0] + b[0], a[1] + b[1])),
+    "nested": (tuple[tuple[bytes, float], bool], lambda n: ((b"%d" % n, 0.5), True), lambda a, b: (b[0], a[1])),
     "extended": (list[int], lambda n: [n], extend),
     "prepended": (list[int], lambda n: [n], prepend),
     "set": (set[str], lambda n: {str(n % 7)}, set.__ior__),
@@ -94,7 +99,14 @@ VALUES = {
     "untyped": (Any, lambda n: [n], extend),
 }
 TYPES = [(key, "str") for key in KEYS if key != "str"] + [("str", value) for value in VALUES]
-TYPES += [("bytes", "int"), ("bytes", "bytes"), ("bytes", "model"), ("untyped", "untyped")]
+TYPES += [
+    ("bytes", "int"),
+    ("bytes", "bytes"),
+    ("bytes", "model"),
+    ("int", "nested"),
+    ("tuple", "huge"),
+    ("untyped", "untyped"),
+]
 
 
 def server_for(key_hint, value_hint, pairs_of, combine, codec="json"):
@@ -118,16 +130,27 @@ def run(server, payloads, returns, *, instances=3, seed=0):
     return [outcome for outcome in outcomes if not isinstance(outcome, MessageFailed)], errors
 
 
+def vary_limits(random, monkeypatch):
+    """Choose limits at which a small job reaches each format of tables and frames, and each way to merge them."""
+    monkeypatch.setattr(map_folding, "MAX_SPAN", random.choice([1, 3, 100]))
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION_COLUMNS", random.choice([1, 3, 100]))
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", random.choice([200, 10**6]))
+    monkeypatch.setattr("palm.core.client.reduction.FAN_IN", random.choice([2, 16]))
+    monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", random.choice([1, 10**6]))
+    monkeypatch.setattr("palm.wire.codec.MAX_TABLE_BYTES", random.choice([5, 10**5]))
+    monkeypatch.setattr("palm.wire.codec.MAX_BULK_BYTES", random.choice([5, 10**6]))
+    if random.random() < 0.25:  # as a client of an older release
+        monkeypatch.setattr("palm.runtime.client.engine.TABLE_CODEC", TABLE_CODEC._replace(map_reduce_metadata=b""))
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("key", "value"), TYPES)
 def test_results_are_those_of_a_plain_loop(key, value, seed, monkeypatch):
     """All pairs of a message share one value, and every fifth message raises after it has yielded its pairs."""
     (key_hint, key_of), (value_hint, value_of, combine) = KEYS[key], VALUES[value]
     random = Random(f"{key} {value} {seed}")
-    monkeypatch.setattr(map_folding, "MAX_SPAN", random.choice([1, 3, 100]))
-    monkeypatch.setattr(map_folding, "MIN_KEYS_TO_PARTITION", random.choice([1, 3, 100]))
-    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", random.choice([200, 10**6]))
-    monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", random.choice([1, 10**6]))
+    vary_limits(random, monkeypatch)
     choices = [random.choices(range(5), k=random.randrange(5)) for _ in range(20)]
 
     def pairs_of(number):
@@ -150,8 +173,74 @@ def test_results_are_those_of_a_plain_loop(key, value, seed, monkeypatch):
 
     server = server_for(key_hint, value_hint, pairs_of, combine)
     results, errors = run(server, range(20), tuple[key_hint, value_hint], seed=seed)
-    assert len(results) == len(keys) and all(pair in results for pair in zip(keys, values, strict=True))
+    assert results == list(zip(keys, values, strict=True))
     assert sorted((error.sequence, error.function) for error in errors) == [(n, "map") for n in (4, 9, 14, 19)]
+
+
+POISON = -1
+
+
+def add_unless_poisoned(one, other):
+    if POISON in (one, other):
+        raise ValueError("poisoned")
+    return one + other
+
+
+@pytest.mark.parametrize("seed", seeds(150, in_ci=12))
+def test_tables_of_different_formats_merge_like_a_plain_loop(seed, monkeypatch):
+    """A failed key or a huge number takes its table out of columns, at any point of a job with hundreds of keys."""
+    random = Random(seed)
+    vary_limits(random, monkeypatch)
+    weights = [1000, random.choice([0, 3]), random.choice([0, 3])]
+    messages = [
+        [(random.randrange(300), *random.choices([1, 2**64, POISON], weights)) for _ in range(random.randrange(60))]
+        for _ in range(20)
+    ]
+    by_key = {}
+    for key, value in chain.from_iterable(messages):
+        by_key.setdefault(key, []).append(value)
+    failed = [key for key, values in by_key.items() if len(values) > 1 and POISON in values]
+
+    server = server_for(int, int, messages.__getitem__, add_unless_poisoned)
+    results, errors = run(server, range(20), tuple[int, int], seed=seed)
+    assert results == [(key, sum(values)) for key, values in by_key.items() if key not in failed]
+    assert [error.text for error in errors] == [f"key b'{key}': poisoned" for key in failed]
+
+
+@pytest.mark.parametrize("span", [1, 2, 100])
+@pytest.mark.parametrize(
+    ("hint", "wrap", "unwrap"),
+    [
+        (float, lambda x: x, lambda x: x),
+        (tuple[float, str], lambda x: (x, ""), lambda x: x[0]),
+        (tuple[tuple[float], int], lambda x: ((x,), 0), lambda x: x[0][0]),
+    ],
+)
+def test_function_gets_the_hinted_types_whatever_it_has_returned(hint, wrap, unwrap, span, monkeypatch):
+    monkeypatch.setattr(map_folding, "MAX_SPAN", span)
+    seen = set()
+
+    def combine(one, other):
+        seen.update([type(unwrap(one)), type(unwrap(other))])
+        return wrap(int(unwrap(one) + unwrap(other)))
+
+    server = server_for(int, hint, lambda n: [(0, wrap(1))], combine)
+    assert run(server, range(6), tuple[int, hint], instances=1) == ([(0, wrap(6.0))], [])
+    assert seen == {float}
+
+
+def test_columns_from_a_worker_with_other_hints_are_converted_or_refused():
+    """Workers have different hints during an upgrade."""
+
+    def merge(hint):
+        codec, integers = (PairCodec(int, value, is_pickled=False) for value in (hint, int))
+        tables = [Columns(integers, [7], [number], range(number, number + 1)).encode() for number in (1, 2)]
+        worker = map_folding.MapFolding(None, operator.add, codec, every=0, max_value_bytes=999, is_cancelled=bool)
+        return worker.merge(b"".join(tables), None)
+
+    assert merge(float).values == [b"[7,3.0]"]
+    with pytest.raises(BadFrame, match="this worker's hints"):
+        merge(str)
 
 
 @pytest.mark.parametrize(
@@ -244,14 +333,15 @@ def test_dict_that_iterates_in_its_own_order_keeps_each_value_with_its_key():
             return iter(sorted(self.keys()))
 
     server = server_for(str, int, lambda _: Sorted(b=1, a=2), int.__add__)
-    assert run(server, [0], tuple[str, int], instances=1) == ([("a", 2), ("b", 1)], [])
+    assert run(server, [0], tuple[str, int], instances=1) == ([("b", 1), ("a", 2)], [])
 
 
-def test_keys_with_the_same_text_arrive_in_one_order_whether_or_not_tables_are_partitioned(monkeypatch):
-    server = server_for(int | str, int, lambda _: [(key, 1) for n in range(9) for key in (n, str(n))], int.__add__)
-    whole = run(server, range(2), tuple[int | str, int], instances=1)
-    monkeypatch.setattr(map_folding, "MIN_KEYS_TO_PARTITION", 1)
-    assert run(server, range(2), tuple[int | str, int], instances=1) == whole
+@pytest.mark.parametrize("min_keys", [1, 100])
+def test_keys_with_the_same_text_keep_their_order(min_keys, monkeypatch):
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", min_keys)
+    keys = [key for n in range(9) for key in (n, str(n))]
+    server = server_for(int | str, int, lambda _: dict.fromkeys(keys, 1), int.__add__)
+    assert run(server, range(2), tuple[int | str, int], instances=1) == ([(key, 2) for key in keys], [])
 
 
 def test_dataclass_without_equality_is_accepted():
@@ -294,7 +384,7 @@ def test_map_reduce_runs_after_and_before_other_stages():
         sim.serve(ByCount, name="by_count")
         route = ["lines.split", "words.add", "by_count.join"]
         results = sim.client().map(["b a\nc", "", "a\nb d"], route, returns=tuple[int, str])
-        assert list(results) == [(2, "a b"), (1, "c d")]
+        assert list(results) == [(2, "b a"), (1, "c d")]
 
 
 Pair = tuple[bytes, int]
@@ -383,7 +473,7 @@ def test_reduction_gets_tuples_only_right_after_a_map_reduce(server, best, monke
 
 def test_typed_client_sends_what_map_takes_and_reads_pairs():
     with simulate(Words, name="words") as sim:
-        assert list(sim.client().map([b"b a", b"a"], Words.add)) == [(b"a", 2), (b"b", 1)]
+        assert list(sim.client().map([b"b a", b"a"], Words.add)) == [(b"b", 1), (b"a", 2)]
 
 
 def test_named_job_counts_each_message_once_after_a_crash():
@@ -489,18 +579,18 @@ def test_last_round_waits_for_a_merge_that_is_running():
 
 def test_worker_never_merges_many_tables_whole(monkeypatch):
     """Each table is too small to be partitioned, but decoding all of a round's tables would add to a worker's peak."""
-    sizes, merge = [], map_folding.MapFolding.merge
+    sizes, merge = [], map_folding.MapFolding._merge_pairs
     monkeypatch.setattr(map_folding, "MAX_SPAN", 1)
     monkeypatch.setattr("palm.core.client.reduction.MAX_MERGE_BYTES", 10_000)
     monkeypatch.setattr(
         map_folding.MapFolding,
-        "merge",
+        "_merge_pairs",
         lambda self, tables, failed: sizes.append(len(tables.keys)) or merge(self, tables, failed),
     )
     monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", 20_000)
-    server = server_for(int, int, lambda n: dict.fromkeys(range(200), 1), int.__add__)
-    results, _ = run(server, range(20), tuple[int, int], instances=1)
-    assert sorted(results) == [(key, 20) for key in range(200)]
+    server = server_for(int, list[int], lambda n: {key: [1] for key in range(200)}, extend)
+    results, _ = run(server, range(20), tuple[int, list[int]], instances=1)
+    assert results == [(key, [1] * 20) for key in range(200)]
     assert max(sizes) < 200
 
 

@@ -110,7 +110,7 @@ def test_keys_are_compared_as_in_python(kind, keys, request_bytes, monkeypatch):
 def test_map_reduce_keeps_the_first_of_equal_keys(hint, codec, keys, span, min_keys_to_partition, monkeypatch):
     """Equal keys can differ, so the one in the result must not depend on where the tables are cut."""
     monkeypatch.setattr("palm.runtime.user_code.queues.map_folding.MAX_SPAN", span)
-    monkeypatch.setattr("palm.runtime.user_code.queues.map_folding.MIN_KEYS_TO_PARTITION", min_keys_to_partition)
+    monkeypatch.setattr("palm.runtime.user_code.queues.map_encoding.MIN_KEYS_TO_PARTITION", min_keys_to_partition)
 
     class Count(MapReduceServer):
         def map(self, number: int) -> Iterator[tuple[hint, int]]:

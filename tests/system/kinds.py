@@ -133,8 +133,8 @@ class MappedFours(MapReduceServer):
 
 
 def keys_of(payload: bytes) -> list[int]:
-    """Return up to three keys, which may repeat, in ascending order."""
-    return sorted(byte % 4 for byte in payload[: sum(payload) % 4])
+    """Return up to three keys, which may repeat."""
+    return [byte % 4 for byte in payload[: sum(payload) % 4]]
 
 
 class Split(SourceServer):
@@ -229,11 +229,11 @@ def in_fours(messages: list[Slots]) -> list[Slots]:
 
 
 def mapped(messages: list[Slots], value_of: Callable[[bytes], list[int] | str]) -> list[Slots]:
-    """Return one pair per key, in the same order as `folded`."""
+    """Return one pair per key, in the order in which the keys first appear."""
     table: dict[int, Any] = {}
     for slots in messages:
         pairs = [(key, value_of(slot)) for slot in slots if slot is not None for key in keys_of(slot)]
-        for key, value in sorted(pairs, key=lambda pair: pair[0]):
+        for key, value in pairs:
             table[key] = table[key] + value if key in table else value
     return [[json.dumps(pair, separators=(",", ":")).encode()] for pair in table.items()]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from copy import deepcopy
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -14,6 +15,7 @@ from palm.core.message import (
     Cancel,
     Control,
     Death,
+    Direction,
     Failure,
     Frame,
     Header,
@@ -29,6 +31,7 @@ from palm.errors import location_in
 from palm.testing.harness import Item, items
 from palm.wire import palm_pb2
 from palm.wire.codec import (
+    MAX_BULK_BYTES,
     MAX_CACHED_HEADERS,
     MAX_ITEMS,
     MAX_TABLE_BYTES,
@@ -39,6 +42,7 @@ from palm.wire.control import encode_control
 from palm.wire.failure import TEXT_BYTES, TRACEBACK_BYTES, decode_failure, encode_failure
 from palm.wire.fragments import PART_BYTES
 from palm.wire.frame import Body, unpack
+from palm.wire.metadata import ENDS_IN_MAP_REDUCE
 from palm.wire.palm_pb2 import Table
 from tests.support.examples import ALL, scaled
 from tests.wire.shapes import CONTROLS, FAILURES, batches, headers
@@ -128,6 +132,40 @@ def test_frames_respect_their_size_limits(sizes: list[int]) -> None:
         else:
             assert sum(len(payload) for each in found for payload in each.payloads) <= MAX_TABLE_BYTES
     assert rows(decoded(frames)) == rows([plain(*payloads)])
+
+
+MAP_REDUCE = replace(HEADER, stage=1, metadata=ENDS_IN_MAP_REDUCE)
+BULK_SIZES = st.lists(st.sampled_from([0, 1, 50_000, 400_000, MAX_BULK_BYTES, MAX_BULK_BYTES + 1]), max_size=12)
+
+
+@settings(max_examples=scaled(160), deadline=None)
+@given(st.lists(st.tuples(st.sampled_from([HEADER, MAP_REDUCE]), BULK_SIZES, st.sampled_from([0, 3_000])), max_size=3))
+def test_input_of_a_map_reduce_follows_the_envelope(shapes: list[tuple[Header, list[int], int]]) -> None:
+    """Such frames hold at most 2,048 items and 1 MiB, or one larger payload, and keep their order among others."""
+    given_batches = [
+        plain(*[bytes([index]) * size for index, size in enumerate(sizes)], *[b"small"] * small, header=header)
+        for header, sizes, small in shapes
+    ]
+    frames = encoded(deepcopy(given_batches))
+    assert rows(decoded(frames)) == rows(given_batches)
+    for frame in frames:
+        count = sum(map(len, decoded([frame])))
+        assert count <= MAX_ITEMS and len(frame[0]) <= PART_BYTES
+        assert len(frame) == 1 or count == 1 or len(frame[1]) <= MAX_BULK_BYTES
+
+
+@pytest.mark.parametrize(
+    ("header", "frame_count"),
+    [
+        (MAP_REDUCE, 1),
+        (MAP_REDUCE.with_direction(Direction.TO_WORKER, 1), 1),
+        (MAP_REDUCE.at_stage(0), 2),
+        (MAP_REDUCE.with_direction(Direction.FROM_WORKER, 1), 2),
+        (HEADER.at_stage(1), 2),
+    ],
+)
+def test_only_a_map_reduce_gets_frames_that_older_releases_reject(header: Header, frame_count: int) -> None:
+    assert len(encoded([plain(bytes(MAX_TABLE_BYTES), b"more", header=header)])) == frame_count
 
 
 def test_small_messages_are_packed_2048_to_a_frame() -> None:

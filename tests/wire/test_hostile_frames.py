@@ -227,8 +227,8 @@ def test_baseline_bodies_are_valid() -> None:
     assert read((pack(Body.TABLE, table(status=[0, 6], attempt=[1, 1_000_000]).SerializeToString()),)) is not None
 
 
-def test_only_large_singles_have_a_second_part() -> None:
-    """A control message, table or small single with a second part is rejected."""
+def test_second_part_must_be_announced() -> None:
+    """A control message, ordinary table or small single with a second part is rejected."""
     assert read((encode_control(Ping(1)), b"more")) is None
     assert read((pack(Body.TABLE, table().SerializeToString()), b"more")) is None
     assert read((pack(Body.SINGLE, single().SerializeToString()), b"more")) is None
@@ -236,6 +236,12 @@ def test_only_large_singles_have_a_second_part() -> None:
 
 def test_large_payload_must_have_the_announced_length() -> None:
     envelope = pack(Body.SINGLE, single(payload=b"", frame_bytes=4).SerializeToString())
+    assert read((envelope, b"abc")) is not None
+    assert read((envelope,)) is None and read((envelope, b"ab")) is None and read((envelope, b"abcd")) is None
+
+
+def test_concatenated_payloads_must_have_the_announced_lengths() -> None:
+    envelope = pack(Body.TABLE, table(payload=[], payload_bytes=[1, 2]).SerializeToString())
     assert read((envelope, b"abc")) is not None
     assert read((envelope,)) is None and read((envelope, b"ab")) is None and read((envelope, b"abcd")) is None
 

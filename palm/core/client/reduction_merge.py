@@ -51,7 +51,7 @@ class TableMerge:
         tables, self._unmerged = self._unmerged, []
         if sum(map(len, tables)) <= REQUEST_BYTES:
             self._targets = {0: None} if tables else {}
-            return [b"".join(tables)] if tables else []
+            return [self._codec.join(tables)] if tables else []
         by_key: dict[bytes | str, list[FoldEntry]] = {}
         for entry in Table.concatenate(map(self._codec.decode, tables)):
             by_key.setdefault(entry.group, []).append(entry)
@@ -153,6 +153,8 @@ Merge = TableMerge | PartitionMerge
 
 
 def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage, *, is_large: bool = False) -> Merge:
+    if all(map(codec.has_columns, tables)):  # a worker decodes these one at a time, so they need little memory
+        is_large = sum(map(len, tables)) > REQUEST_BYTES // 2
     by_partition = is_large or any(map(codec.is_partitioned, tables))
     return (PartitionMerge if by_partition else TableMerge)(tables, codec, reducer)
 

@@ -44,7 +44,9 @@ class Table:
     values: list[bytes] = field(default_factory=list)
     """The reduced values. A failed entry has the encoded error from the reduce function instead."""
     firsts: list[int] = field(default_factory=list)
-    """The sequence number of the first message with each key."""
+    """The sequence number of the first message with each key. A map-reduce has a distinct *rank* for each key instead,
+    which increases in the order in which the job first produced the keys.
+    """
     failed: list[bool] = field(default_factory=list)
     identities: list[str] | None = field(default_factory=list)
     """The keys' identities (see `palm.core.reduction.keys`), or None if an older release has handled the table."""
@@ -112,17 +114,14 @@ class Table:
             for keys, values, firsts in zip(*columns, strict=True)
         ]
 
-    def delivery_order(self, *, by_identity: bool = False) -> list[int]:
-        """Return the indices of the entries, sorted by the first message with their key, and then by key.
-
-        Keys with the same encoding, such as `1` and `"1"`, keep the table's order unless `by_identity` is true.
-        """
+    def delivery_order(self, *, has_ranks: bool = False) -> list[int]:
+        """Return the indices of the entries, sorted by the first message with their key, and then by key."""
         first_at, key_at = self.firsts.__getitem__, self.keys.__getitem__
+        by_first = sorted(range(len(self.keys)), key=first_at)
+        if has_ranks:
+            return by_first
         order: list[int] = []
-        entries: Iterable[int] = range(len(self.keys))
-        if by_identity and self.identities and any(self.identities):
-            entries = sorted(entries, key=self.identities.__getitem__)
-        for _, indices in groupby(sorted(entries, key=first_at), first_at):
+        for _, indices in groupby(by_first, first_at):
             order += sorted(indices, key=key_at)  # twice as fast as one sort by pairs
         return order
 
@@ -142,8 +141,12 @@ class TableCodec(NamedTuple):
     encode: Callable[[Table], bytes]
     decode: Callable[[bytes], Table]
     encode_failure: Callable[[Failure], bytes]
+    join: Callable[[list[bytes]], bytes]
+    has_columns: Callable[[bytes], bool]
     is_partitioned: Callable[[bytes], bool]
     split_partitions: Callable[[bytes], list[bytes]]
     join_partitions: Callable[[Sequence[bytes]], bytes]
     pairs_metadata: bytes
     """The metadata that marks a job's payloads as the results of a map-reduce."""
+    map_reduce_metadata: bytes
+    """The metadata that marks a job's last stage as a map-reduce, which may then encode its tables by column."""

@@ -43,6 +43,7 @@ from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure, shorten
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
+from palm.wire.metadata import decode_metadata
 
 MAX_DETAILED_ERROR_BYTES = PAYLOAD_CEILING_BYTES // 8
 """Once the errors of a map-reduce's batch total this much, further ones are shortened so that its tables still fit."""
@@ -293,14 +294,17 @@ class FoldCall(RunningFold):
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
             # The list only grows, so the batch that reports the tables has always passed this test.
             if isinstance(folding, MapFolding) and index == self.order[-1] and self is self._shared.calls[-1]:
-                folding.encode_partials(partial(self._error_for, index))
+                as_columns = decode_metadata(batch.header.metadata).ends_in_map_reduce
+                folding.encode_partials(partial(self._error_for, index), as_columns=as_columns)
             yield outcome
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
-        folding, tables, failed = self._shared.folding, decode_tables(payload), partial(self._key_failed, index)
+        folding, failed = self._shared.folding, partial(self._key_failed, index)
         if isinstance(folding, MapFolding):
-            return self._encode_table(folding.merge(tables, failed), attempt)
-        return self._encode_table(fold_tables(tables, self._code.combine, failed), attempt)
+            merged = folding.merge(payload, failed)
+        else:
+            merged = fold_tables(decode_tables(payload), self._code.combine, failed)
+        return merged if isinstance(merged, bytes) else self._encode_table(merged, attempt)
 
     def _key_failed(self, index: int, user_error: UserCodeError, key: Key) -> bytes:
         if self.is_cancelled(index):

@@ -8,27 +8,25 @@ codec when `map` produces it. From then on only the fold refers to it, and the f
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice, repeat
+from itertools import compress, islice
+from operator import not_
 from sys import getrefcount
-from typing import Any
+from typing import Any, get_args
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserCodeError, start_merging
-from palm.core.reduction.tables import Table, scatter
+from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
-from palm.payloads.pair_field import BadPair
+from palm.payloads.pair_field import PairField
 from palm.payloads.pairs import PairCodec
-from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.fold import encode_table, join_partitions
+from palm.runtime.user_code.queues.map_encoding import KeyFailed, TableEncoder, refusal_for
+from palm.wire.columns import Ranks, decode_columns, has_columns
+from palm.wire.fold import decode_tables
 
 MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
 """The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
 
-MIN_KEYS_TO_PARTITION = 20_000
-"""A smaller table is merged faster as a whole. For a larger one, that would take tens of megabytes on one worker."""
-
-KeyFailed = Callable[[UserCodeError, bytes], bytes]
-"""Returns the encoded error that replaces the value of a key."""
+Function = Callable[[Any, Any], Any]
 
 
 class MapFolding:
@@ -41,7 +39,7 @@ class MapFolding:
     def __init__(
         self,
         mapper: Callable[[bytes], Any],
-        function: Callable[[Any, Any], Any],
+        function: Function,
         codec: PairCodec,
         *,
         every: int,
@@ -50,20 +48,20 @@ class MapFolding:
     ) -> None:
         self.partials: list[PartialResult] = []
         self._map = mapper
-        self._function = function if codec.value.scalars else _with_own_results(function, codec.value.copy)
+        self._function = with_checked_results(function, codec.value)
         self._codec = codec
         self._every = every
-        self._max_value_bytes = max_value_bytes
+        self._encoder = TableEncoder(codec, max_value_bytes)
         self._is_cancelled = is_cancelled
 
     def add(self, sequence: int, payloads: Sequence[bytes], failed: KeyFailed) -> None:
         """Add all payloads of a message. Raises `UserCodeError`, and adds none of them, if `map` fails."""
         keys, values, value_bytes = self._pairs_of(payloads)
         partial = self._partial_for(sequence, len(keys), self._codec.size_of(keys) + value_bytes)
+        key_count = len(partial.values)
         self._fold(partial, keys, values, failed)
-        new_keys = list(islice(reversed(partial.values), len(partial.values) - len(partial.firsts)))
+        new_keys = list(islice(reversed(partial.values), len(partial.values) - key_count))
         partial.size_bytes += self._codec.size_of(new_keys) + value_bytes
-        partial.firsts += [sequence] * len(new_keys)
         partial.count += 1
         partial.encoded = None
 
@@ -81,7 +79,7 @@ class MapFolding:
         except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
             raise
         except BaseException as error:  # anything else that user code raises fails the message
-            raise UserCodeError(None, _refusal_for(error)) from error
+            raise UserCodeError(None, refusal_for(error)) from error
         return keys, values, value_bytes
 
     def _partial_for(self, sequence: int, key_count: int, size_bytes: int) -> PartialResult:
@@ -95,13 +93,13 @@ class MapFolding:
         return self.partials[-1]
 
     def _fold(self, partial: PartialResult, keys: list[Any], values: list[Any], failed: KeyFailed) -> None:
-        table, function = partial.values, self._function
+        table, function, missing = partial.values, self._function, object()
         pairs = zip(keys, values, strict=True)
         for key, value in pairs:
-            if key in table:
+            if (before := table.get(key, missing)) is not missing:
                 try:
                     is_interruptible = True  # see `signal_guard`
-                    combined = function(table[key], value)
+                    combined = function(before, value)
                     table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
                     is_interruptible = False
                 except KeyboardInterrupt:  # as in `_pairs_of`
@@ -110,7 +108,7 @@ class MapFolding:
                     is_interruptible = False  # noqa: F841  # read from the stack
                     if key not in partial.failed:
                         [encoded_key], _ = self._codec.table_keys([key])
-                        partial.failed[key] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                        partial.failed[key] = failed(UserCodeError(encoded_key, refusal_for(error)), encoded_key)
                         # Counted twice, to leave room for the next message's errors, which cannot be estimated.
                         partial.size_bytes += 2 * len(partial.failed[key])
                     if self._is_cancelled():  # further calls would count as clean-up, and run to their end
@@ -120,36 +118,51 @@ class MapFolding:
             else:
                 table[key] = value
 
-    def encode_partials(self, failed: KeyFailed) -> None:
+    def encode_partials(self, failed: KeyFailed, *, as_columns: bool) -> None:
         """Set `encoded` in each partial result. The codecs may call user code, so this runs on the user's thread."""
         for partial in self.partials:
+            ranks = _ranks(partial.first * MAX_KEYS, partial)  # below those of any later message
+            if partial.encoded is None and as_columns:
+                partial.encoded = self._encoder.encode_columns(partial, ranks, may_partition=True)
             if partial.encoded is None:
-                keys, values = list(partial.values), list(partial.values.values())
-                has_failed = [False] * len(keys)
-                if partial.failed:
-                    values = list(map(partial.failed.get, keys, values))
-                    has_failed = [key in partial.failed for key in keys]
-                encoded_keys, identities = self._codec.table_keys(keys)
-                table = Table(encoded_keys, values, partial.firsts, has_failed, identities)
-                partial.encoded = self._encode(table, keys, failed)
+                partial.encoded = self._encoder.encode_pairs(partial, ranks, failed)
 
-    def _encode(self, table: Table, keys: list[Any], failed: KeyFailed) -> bytes:
-        if len(keys) < MIN_KEYS_TO_PARTITION:
-            return encode_table(self._with_encoded_pairs(table, keys, failed))
-        numbers = table.partition_numbers()
-        parts = table.partition(numbers)
-        keys_by_part = [part.keys for part in parts] if keys is table.keys else scatter(keys, numbers)
-        # Encode one partition at a time, because its objects fit in the CPU's cache.
-        with_pairs = map(self._with_encoded_pairs, parts, keys_by_part, repeat(failed))
-        return join_partitions(list(map(encode_table, with_pairs)))
+    def merge(self, tables: bytes, failed: KeyFailed) -> Table | bytes:
+        """Merge concatenated tables into one. The result is already encoded if it has columns."""
+        merged = self._merge_columns(tables, failed) if has_columns(tables) else None
+        if merged is None:
+            return self._merge_pairs(decode_tables(tables), failed)
+        if encoded := self._encoder.encode_columns(*merged, may_partition=False):
+            return encoded
+        return self._encoder.with_encoded_pairs(*self._encoder.table_of(*merged), failed)
 
-    def merge(self, tables: Table, failed: KeyFailed) -> Table:
-        """Merge concatenated tables into one, like `fold_tables`. A key with a single entry is not even decoded."""
+    def _merge_columns(self, tables: bytes, failed: KeyFailed) -> tuple[PartialResult, Ranks] | None:
+        """Return None if a table has other types than this worker's hints, as it may during an upgrade."""
+        merged, first_rank = PartialResult(0), None
+        for _, keys, values, ranks in decode_columns(tables):
+            if not (self._codec.key.is_plain(keys[:1]) and self._codec.has_plain(values[:1])):
+                return None
+            if not merged.values and isinstance(ranks, range):  # whole tables, whose keys can be numbered again
+                first_rank = ranks.start
+            if first_rank is None:
+                merged.firsts += compress(ranks, map(not_, map(merged.values.__contains__, keys)))
+            if merged.values:
+                self._fold(merged, keys, values, failed)
+            else:
+                merged.values = dict(zip(keys, values, strict=True))
+        if first_rank is not None:
+            return merged, _ranks(first_rank, merged)
+        if len(merged.firsts) != len(merged.values):
+            raise BadFrame("a partial result has a key twice")
+        return merged, merged.firsts
+
+    def _merge_pairs(self, tables: Table, failed: KeyFailed) -> Table:
+        """Merge like `fold_tables`. A key with a single entry is not even decoded."""
         is_earliest, later_entries = start_merging(tables)
         keys, values = self._combine(tables, later_entries, failed)
         encoded_keys = list(map(tables.keys.__getitem__, values))
         combined = Table(encoded_keys, list(values.values()), failed=list(map(tables.failed.__getitem__, values)))
-        combined = self._with_encoded_pairs(combined, keys, failed)
+        combined = self._encoder.with_encoded_pairs(combined, keys, failed)
         for target, pair, is_refused in zip(values, combined.values, combined.failed, strict=True):
             if not tables.failed[target]:
                 tables.values[target], tables.failed[target] = pair, is_refused
@@ -182,46 +195,32 @@ class MapFolding:
             except BaseException as error:  # as in `_fold`
                 is_interruptible = False  # noqa: F841  # read from the stack
                 encoded_key = tables.keys[target]
-                tables.values[target] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
+                tables.values[target] = failed(UserCodeError(encoded_key, refusal_for(error)), encoded_key)
                 has_failed[target] = True
         return keys, values
 
-    def _with_encoded_pairs(self, table: Table, keys: list[Any], failed: KeyFailed) -> Table:
-        """Replace each value in the table with its encoded pair, or with an error if it is refused."""
-        pairs = None if any(table.failed) else self._codec.encode_plain(keys, table.values)
-        if pairs is not None and max(map(len, pairs), default=0) <= self._max_value_bytes:
-            table.values = pairs
-            return table
-        for index, encoded_key in enumerate(table.keys):
-            try:
-                if not table.failed[index]:
-                    table.values[index] = self._encode_pair(keys[index], table.values[index])
-            except (BadPair, RefusedResult) as error:
-                table.values[index] = failed(UserCodeError(encoded_key, _refusal_for(error)), encoded_key)
-                table.failed[index] = True
-        return table
 
-    def _encode_pair(self, key: Any, value: Any) -> bytes:
-        pair = self._codec.encode(key, value)
-        if len(pair) > self._max_value_bytes:
-            text = f"returned {len(pair)} bytes, over the limit of {self._max_value_bytes} (keep less for each key)"
-            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
-        return pair
+def _ranks(first_rank: int, partial: PartialResult) -> range:
+    """Number the keys in the order of the dict, which is the order in which they were first produced."""
+    return range(first_rank, first_rank + len(partial.values))
 
 
-def _with_own_results(function: Callable[[Any, Any], Any], copy: Callable[[Any], Any]) -> Callable[[Any, Any], Any]:
-    """Wrap a reduce function so that a result is copied if something else refers to it, as to a constant or a cache.
+def with_checked_results(function: Function, field: PairField) -> Function:
+    """Wrap a reduce function so that its result is copied if it might differ from its copy, or change later.
 
-    Copying every result would make appending to a list quadratic.
+    Copying every result would make appending to a list quadratic. The caller checks the type of the result itself.
     """
 
-    def combine(left: Any, right: Any) -> Any:
+    def combine_objects(left: Any, right: Any) -> Any:
         value, unshared = function(left, right), object()
-        is_own = value is left or value is right or getrefcount(value) == getrefcount(unshared)
-        return value if is_own else copy(value)
+        is_own = value is left or value is right or getrefcount(value) == getrefcount(unshared)  # not from a cache
+        return value if is_own else field.copy(value)
 
-    return combine
+    def combine_tuples(left: Any, right: Any) -> Any:
+        value = function(left, right)
+        is_exact = type(value) is tuple and tuple(map(type, value)) == item_hints  # never true if tuples are nested
+        return value if is_exact else field.to_plain([value], was_yielded=False)[0]
 
-
-def _refusal_for(error: BaseException) -> BaseException:
-    return RefusedResult("BAD_RESULT", "TypeError", str(error)) if isinstance(error, BadPair) else error
+    if not field.scalars:
+        return combine_objects
+    return combine_tuples if (item_hints := get_args(field.hint)) else function
