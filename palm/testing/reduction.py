@@ -12,12 +12,13 @@ from palm.core.kinds import kind_of, traits_of
 from palm.core.reduction.keys import EncodedKey
 from palm.payloads.codecs import encode_value
 from palm.payloads.numpy_codec import holds_array
-from palm.payloads.pair_field import BadPair
+from palm.payloads.pair_field import BadPair, PairField
 from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.declarations.pair_hints import pair_codec_of
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
 from palm.runtime.user_code.queues.fold import ReductionSettings
+from palm.runtime.user_code.queues.map_folding import with_checked_results
 
 if TYPE_CHECKING:
     from hypothesis import strategies as st
@@ -37,8 +38,8 @@ def check_reduction(
     """Check that a reduction is associative, by searching for a counterexample with Hypothesis.
 
     For a `MapReduceServer`, this uses the values that `map` produces, and also checks that encoding would change no key
-    or value. Differences that come only from floating-point rounding are ignored. This function needs Hypothesis, which
-    PALM's optional `testing` extra installs.
+    or value, and that results share no object that the function changes. Differences that come only from floating-point
+    rounding are ignored. This function needs Hypothesis, which PALM's optional `testing` extra installs.
 
     Args:
         reduction: A `ReduceServer` or `MapReduceServer` class or instance, or a function that takes two payloads.
@@ -74,7 +75,9 @@ def check_reduction(
             mapper = hooks_of(server)["map"]
             codec = pair_codec_of(mapper, function, name)
             reducer, triples = _on_encoded_values(name, function, codec), partial(_mapped_values, mapper, codec)
-        _check(name, reducer, triples, strategy.map(encode_value), examples)
+        tried = _check(name, reducer, triples, strategy.map(encode_value), examples)
+        for values in tried if reducing.maps else ():  # outside Hypothesis, which could not repeat a failure
+            _check_nothing_is_shared(name, function, codec.value, values)
 
 
 def _with_same_key(key: Callable[[bytes], object] | None, payloads: Sequence[bytes]) -> list[Sequence[bytes]]:
@@ -114,7 +117,24 @@ def _on_encoded_values(name: str, function: Callable[..., Any], codec: PairCodec
     return combine
 
 
-def _check(name: str, function: Reducer, triples: Triples, payloads: st.SearchStrategy[bytes], examples: int) -> None:
+def _check_nothing_is_shared(name: str, function: Any, field: PairField, values: Sequence[bytes]) -> None:
+    """Check that combining a result further leaves another result of the same values unchanged."""
+    combine, decode, (a, b, c) = with_checked_results(function, field), field.codec.decode, values
+    result, other_result = combine(decode(a), decode(b)), combine(decode(a), decode(b))
+    before = field.codec.encode(other_result)
+    combine(result, decode(c))
+    if field.codec.encode(other_result) != before:
+        raise AssertionError(
+            f"{name}({a!r}, {b!r}) puts a shared object inside its result, and combining that with {c!r} changes it, "
+            "which would mix the values of different keys (put a copy of the object in the result)"
+        )
+
+
+def _check(
+    name: str, function: Reducer, triples: Triples, payloads: st.SearchStrategy[bytes], examples: int
+) -> list[Sequence[bytes]]:
+    """Check that the function is associative, and return the groups of three values that were tried."""
+    tried: list[Sequence[bytes]] = []
     value_of: Callable[[bytes], object] = getattr(function, DECODER_ATTRIBUTE, bytes)
 
     def combine(first: bytes, second: bytes) -> bytes:
@@ -143,6 +163,7 @@ def _check(name: str, function: Reducer, triples: Triples, payloads: st.SearchSt
     def check_payloads(first: bytes, second: bytes, third: bytes) -> None:
         for values in triples([first, second, third]):
             check_associativity(*values)
+            tried.append(values)
 
     def check_associativity(a: bytes, b: bytes, c: bytes) -> None:
         left, right = combine(combine(a, b), c), combine(a, combine(b, c))
@@ -157,6 +178,7 @@ def _check(name: str, function: Reducer, triples: Triples, payloads: st.SearchSt
         check_payloads()
     except AssertionError as error:
         raise AssertionError(str(error.args[0]) if error.args else name) from None
+    return tried
 
 
 def _are_equivalent(value_of: Callable[[bytes], object], left: bytes, right: bytes) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import numpy
 import pytest
 from hypothesis import strategies as st
@@ -127,3 +129,21 @@ def test_map_reduce_is_checked_on_the_values_that_map_produces() -> None:
         check_reduction(LettersAsList, words)
     with pytest.raises(AssertionError, match=r"map\(b'a'\) returned a value of type tuple that encoding"):
         check_reduction(LettersWithoutHint, words)
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_shared_object_that_a_map_reduce_changes_is_found(is_copied: bool) -> None:
+    no_tags: set[str] = set()
+
+    class Tags(MapReduceServer):
+        def map(self, tag: str) -> list[tuple[str, dict[str, set[str]]]]:
+            return [("key", {"tags": {tag}} if tag else {})]
+
+        def union(self, one: dict[str, set[str]], other: dict[str, set[str]]) -> dict[str, set[str]]:
+            if not one and not other:
+                return {"tags": set(no_tags) if is_copied else no_tags}
+            one.setdefault("tags", set()).update(other.get("tags", ()))
+            return one
+
+    with nullcontext() if is_copied else pytest.raises(AssertionError, match="union.* puts a shared object inside"):
+        check_reduction(Tags, ["", "a"])
