@@ -26,7 +26,7 @@ from palm.errors import BadFrame, BadRequest, MessageFailed
 from palm.payloads.pairs import PairCodec
 from palm.runtime.user_code.queues import map_encoding, map_folding
 from palm.testing.simulate import Simulation, simulate
-from palm.wire.columns import Columns
+from palm.wire.columns import Columns, has_columns
 from palm.wire.fold import TABLE_CODEC, encode_table
 from tests.support.examples import seeds
 
@@ -592,6 +592,18 @@ def test_worker_never_merges_many_tables_whole(monkeypatch):
     results, _ = run(server, range(20), tuple[int, list[int]], instances=1)
     assert results == [(key, [1] * 20) for key in range(200)]
     assert max(sizes) < 200
+
+
+def test_word_count_merges_whole_columns(monkeypatch):
+    """Columns take little memory to merge, so the client does not spend time on partitioning them."""
+    requests, merge = [], map_folding.MapFolding.merge
+    monkeypatch.setattr(map_folding, "MAX_SPAN", 1)
+    monkeypatch.setattr("palm.core.client.reduction.MAX_LAST_MERGE_BYTES", 1)
+    monkeypatch.setattr(
+        map_folding.MapFolding, "merge", lambda self, raw, failed: requests.append(raw) or merge(self, raw, failed)
+    )
+    assert run(Words, [b"a b c"] * 3, Pair, instances=1) == ([(b"a", 3), (b"b", 3), (b"c", 3)], [])
+    assert list(map(has_columns, requests)) == [True]
 
 
 class Sleeper(Words):
