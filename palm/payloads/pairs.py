@@ -13,7 +13,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from palm.core.reduction.keys import EncodedKey, encoding_and_identity
+from palm.core.reduction.keys import EncodedKey, Key, encoding_and_identity
 from palm.payloads.keys import encode_key
 from palm.payloads.marks import BASE64
 from palm.payloads.pair_field import BadPair, PairField
@@ -96,7 +96,7 @@ class PairCodec:
         elif self._has_plain_keys:
             key_bytes = 2 * len(_JSON.encode(keys))
         else:
-            key_bytes = sum(2 * len(self._encode_key(key)) + len(encoding_and_identity(key)[1]) for key in keys)
+            key_bytes = sum(2 * len(self._encode_key(key)) + len(_forms_of(key)[1]) for key in keys)
         return key_bytes + (ENTRY_BYTES + self._number_bytes) * len(keys)
 
     # -- tables -------------------------------------------------------------------------------------------------------
@@ -104,7 +104,7 @@ class PairCodec:
     def table_keys(self, keys: list[Any]) -> tuple[list[bytes], list[str]]:
         """Return the encodings and the identities of these keys. Plain keys are equal if their encodings are."""
         if not self._has_plain_keys:
-            forms = list(map(encoding_and_identity, keys))
+            forms = list(map(_forms_of, keys))
             return [encoded for encoded, _ in forms], [identity for _, identity in forms]
         if self.key.hint is str:
             keys = list(map(str.encode, keys))
@@ -140,6 +140,11 @@ class PairCodec:
             return EncodedKey(pickle.dumps(key), ""), value
         comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
         return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
+
+
+def _forms_of(key: Key) -> tuple[bytes, str]:
+    """Give even bytes an identity, so that either all of a worker's keys have one, or none."""
+    return encoding_and_identity(EncodedKey(key, repr(key)) if type(key) is bytes else key)
 
 
 def _number_bytes(hint: Any) -> int:

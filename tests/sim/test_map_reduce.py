@@ -229,6 +229,33 @@ def test_function_gets_the_hinted_types_whatever_it_has_returned(hint, wrap, unw
     assert seen == {float}
 
 
+@pytest.mark.parametrize("min_keys", [1, 100])
+@pytest.mark.parametrize(("old", "new", "key"), [(str, str | None, "7"), (str | None, str, "7"), (int, float, 7)])
+def test_upgrade_of_the_key_hint_fails_the_job_instead_of_repeating_keys(old, new, key, min_keys, monkeypatch):
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", min_keys)
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION_COLUMNS", min_keys)
+    before, after = (server_for(hint, int, lambda _: {key: 1}, int.__add__) for hint in (old, new))
+
+    def payloads():
+        yield 0
+        time.sleep(30)  # until the upgrade has ended
+        yield 1
+
+    with simulate(before, name="pairs", instances=2) as sim:
+        sim.at(5, lambda: sim.upgrade("pairs", after))
+        results = sim.client().map(payloads(), "pairs.add", errors="yield")
+        [error] = results
+    assert error.sequence is None and "hint of its keys has changed" in str(error)
+    assert results.job.ledger.failed == 2
+
+
+def test_bytes_among_other_keys_are_not_mistaken_for_an_upgrade():
+    keys = [b"7", "7", 7, bytes(100)]
+    server = server_for(Any, int, lambda _: dict.fromkeys(keys, 1), int.__add__, "pickle")
+    results, errors = run(server, range(2), bytes)
+    assert (list(map(pickle.loads, results)), errors) == ([(key, 2) for key in keys], [])
+
+
 def test_columns_from_a_worker_with_other_hints_are_converted_or_refused():
     """Workers have different hints during an upgrade."""
 

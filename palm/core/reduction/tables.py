@@ -87,6 +87,10 @@ class Table:
             return self.keys
         return [identity or key for identity, key in zip(self.identities, self.keys, strict=True)]
 
+    def has_mixed_keys(self) -> bool:
+        """Whether only some keys have an identity. In a map-reduce, equal keys may then not have been merged."""
+        return self.identities is not None and any(self.identities) and not all(self.identities)
+
     def compress(self, selectors: list[bool]) -> Table:
         """Return the entries whose selector is true."""
         return Table(
