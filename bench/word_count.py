@@ -34,8 +34,7 @@ Count = Callable[[list[bytes]], Mapping[bytes, int]]
 
 
 def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
-    large_rounds = min(rounds, 3)
-    results = compare(["one"] * rounds + ["copies"] * large_rounds, smoke=smoke, with_dask=True)
+    results = compare(["one"] * rounds + ["copies"] * rounds, smoke=smoke, with_dask=True)
     small = {system: seconds[:rounds] for system, seconds in results.items()}
     yield among("word_count", "s", small, "Spark", "at most", 0.5)
     large = {system: seconds[rounds:] for system, seconds in results.items()}
