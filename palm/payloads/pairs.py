@@ -131,6 +131,18 @@ class PairCodec:
             return pickle.dumps((pickle.loads(encoded_key), copy))
         return b"[%b,%b]" % (encoded_key, encoded)
 
+    def has_other_key_type(self, pair: bytes) -> bool:
+        """Whether the key hint is plain, and an encoded pair has a key of another type. Decoding alone cannot tell,
+        because it converts between a string and bytes in base64.
+        """
+        if not self._has_plain_keys:
+            return False
+        try:
+            encoded = pair[1 : _end_of_key(pair)].replace(b'""' + BASE64, b'""')  # the codec does not mark empty bytes
+            return self.key.codec.encode(self.key.codec.decode(encoded)) != encoded
+        except (ValueError, msgspec.MsgspecError):
+            return True
+
     def _encode_key(self, key: Any) -> bytes:
         return key.encoded if type(key) is EncodedKey else self.key.codec.encode(key)
 
@@ -138,8 +150,12 @@ class PairCodec:
         if self._is_pickled:
             key, value = self.value.codec.decode(pair)
             return EncodedKey(pickle.dumps(key), ""), value
-        comma = pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
+        comma = _end_of_key(pair)
         return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
+
+
+def _end_of_key(pair: bytes) -> int:
+    return pair.index(b",", 1 + len(_RAW_PAIR.decode(pair)[0]))  # the key may be followed by a mark
 
 
 def _forms_of(key: Key) -> tuple[bytes, str]:

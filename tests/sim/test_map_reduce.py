@@ -229,13 +229,7 @@ def test_function_gets_the_hinted_types_whatever_it_has_returned(hint, wrap, unw
     assert seen == {float}
 
 
-@pytest.mark.parametrize("min_keys", [1, 100])
-@pytest.mark.parametrize(("old", "new", "key"), [(str, str | None, "7"), (str | None, str, "7"), (int, float, 7)])
-def test_upgrade_of_the_key_hint_fails_the_job_instead_of_repeating_keys(old, new, key, min_keys, monkeypatch):
-    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", min_keys)
-    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION_COLUMNS", min_keys)
-    before, after = (server_for(hint, int, lambda _: {key: 1}, int.__add__) for hint in (old, new))
-
+def assert_upgrade_of_key_hint_fails(before, after):
     def payloads():
         yield 0
         time.sleep(30)  # until the upgrade has ended
@@ -247,6 +241,32 @@ def test_upgrade_of_the_key_hint_fails_the_job_instead_of_repeating_keys(old, ne
         [error] = results
     assert error.sequence is None and "hint of its keys has changed" in str(error)
     assert results.job.ledger.failed == 2
+
+
+@pytest.mark.parametrize("min_keys", [1, 100])
+@pytest.mark.parametrize(("old", "new", "key"), [(str, str | None, "7"), (str | None, str, "7"), (int, float, 7)])
+def test_upgrade_of_the_key_hint_fails_the_job_instead_of_repeating_keys(old, new, key, min_keys, monkeypatch):
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", min_keys)
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION_COLUMNS", min_keys)
+    before, after = (server_for(hint, int, lambda _: {key: 1}, int.__add__) for hint in (old, new))
+    assert_upgrade_of_key_hint_fails(before, after)
+
+
+@pytest.mark.parametrize("min_keys", [1, 100])
+@pytest.mark.parametrize("hint", [int, list[int]])
+@pytest.mark.parametrize(("old", "new"), [(b"word", "word"), ("word", b"word"), (7, "7"), ("7", 7), (b"one", "two")])
+def test_upgrade_between_plain_key_hints_fails_the_job(old, new, hint, min_keys, monkeypatch):
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION", min_keys)
+    monkeypatch.setattr(map_encoding, "MIN_KEYS_TO_PARTITION_COLUMNS", min_keys)
+    before = server_for(type(old), hint, lambda _: {old: hint(), type(old)(): hint()}, extend)
+    after = server_for(type(new), hint, lambda _: {new: hint()}, extend)
+    assert_upgrade_of_key_hint_fails(before, after)
+
+
+def test_empty_bytes_in_a_key_are_not_mistaken_for_an_upgrade(monkeypatch):
+    monkeypatch.setattr(map_folding, "MAX_SPAN", 1)
+    server = server_for(tuple[int, bytes], int, lambda _: {(1, b""): 2**64}, int.__add__)  # too large for columns
+    assert run(server, range(2), tuple[tuple[int, bytes], int]) == ([((1, b""), 2**65)], [])
 
 
 def test_bytes_among_other_keys_are_not_mistaken_for_an_upgrade():

@@ -7,9 +7,9 @@ codec when `map` produces it. From then on only the fold refers to it, and the f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import compress, islice
-from operator import not_
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, islice, repeat
+from operator import floordiv, not_
 from sys import getrefcount
 from typing import Any, get_args
 
@@ -158,6 +158,8 @@ class MapFolding:
 
     def _merge_pairs(self, tables: Table, failed: KeyFailed) -> Table:
         """Merge like `fold_tables`. A key with a single entry is not even decoded."""
+        if any(map(self._codec.has_other_key_type, _sample_pairs(tables))):
+            raise BadFrame("cannot merge a partial result, because the type hint of its keys has changed")
         is_earliest, later_entries = start_merging(tables)
         keys, values = self._combine(tables, later_entries, failed)
         encoded_keys = list(map(tables.keys.__getitem__, values))
@@ -203,6 +205,13 @@ class MapFolding:
 def _ranks(first_rank: int, partial: PartialResult) -> range:
     """Number the keys in the order of the dict, which is the order in which they were first produced."""
     return range(first_rank, first_rank + len(partial.values))
+
+
+def _sample_pairs(tables: Table) -> Iterable[bytes]:
+    """Return an encoded pair from each table that `map` has contributed to these. Ranks identify the table."""
+    first_messages = map(floordiv, tables.firsts, repeat(MAX_KEYS))
+    shows_type = map(all, zip(tables.keys, map(not_, tables.failed), strict=True))  # an empty key fits bytes and str
+    return dict(compress(zip(first_messages, tables.values, strict=True), shows_type)).values()
 
 
 def with_checked_results(function: Function, field: PairField) -> Function:
