@@ -19,6 +19,8 @@ INTEGERS = st.integers(-(2**63), 2**64 - 1)
 TEXTS = st.text() | st.text('\0\n\r\u2028",]')
 KEYS = {bytes: st.binary(), str: TEXTS, int: INTEGERS, bool: st.booleans()}
 KEYS[tuple[int, tuple[bool, int]]] = st.tuples(INTEGERS, st.tuples(st.booleans(), INTEGERS))
+KEYS[tuple[bytes, bytes]] = st.tuples(st.binary(max_size=2), st.binary(max_size=2))
+KEYS[tuple[str, int]] = st.tuples(TEXTS, INTEGERS)
 VALUES = KEYS | {float: st.floats(allow_nan=False, allow_infinity=False)}
 VALUES[tuple[bytes, int, bytes]] = st.tuples(st.binary(), INTEGERS, st.binary())
 CODECS = [PairCodec(key, value, is_pickled=False) for key in KEYS for value in VALUES]
@@ -52,6 +54,17 @@ def test_keys_have_the_same_partition_in_both_formats(columns):
     ordinary = split_partitions(encode_table(columns.to_table()))
     assert list(map(decode_table, partitions)) == list(map(decode_table, ordinary))
     assert decode_table(join_partitions(partitions[:32] + ordinary[32:])) == decode_table(join_partitions(ordinary))
+
+
+@settings(max_examples=scaled(800), deadline=None)
+@given(st.data())
+def test_own_keys_are_never_taken_for_those_of_another_hint(data):
+    keys = KEYS | {tuple[bytes, str]: st.tuples(st.binary(max_size=2), TEXTS)}
+    key_hint, value_hint = data.draw(st.sampled_from(list(keys))), data.draw(st.sampled_from([bytes, int, str]))
+    codec = PairCodec(key_hint, value_hint, is_pickled=False)
+    key, value = data.draw(keys[key_hint]), data.draw(VALUES[value_hint])
+    pairs = [codec.encode(key, value), *(codec.encode_plain([key], [value]) if codec.is_plain else ())]
+    assert not any(map(codec.has_other_key_type, pairs))
 
 
 def test_parser_of_ordinary_tables_rejects_columns():
