@@ -122,9 +122,7 @@ class ResultBuffer:
     def _put_in_order(self, chunk: Chunk) -> bool:
         """Queue the outcomes whose predecessors have all arrived, and return whether there were any."""
         sequences, first = chunk[0], self.next_sequence
-        gaps: list[int] = []
-        if list(sequences) != list(range(first, first + len(sequences))):  # faster than searching for gaps
-            gaps = [index for index, (before, sequence) in enumerate(pairwise(sequences), 1) if sequence != before + 1]
+        gaps = [index for index, (before, sequence) in enumerate(pairwise(sequences), 1) if sequence != before + 1]
         for start, stop in pairwise([0, *gaps, len(sequences)] if sequences else ()):
             self._held_back[sequences[start]] = _slice(chunk, start, stop)
         while run := self._held_back.pop(self.next_sequence, None):
