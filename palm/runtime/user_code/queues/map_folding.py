@@ -208,7 +208,7 @@ def _ranks(first_rank: int, partial: PartialResult) -> range:
 
 
 def _sample_pairs(tables: Table) -> Iterable[bytes]:
-    """Return an encoded pair from each table that `map` has contributed to these. Ranks identify the table."""
+    """Return one encoded pair from each of the concatenated tables. A key's rank shows which table it came from."""
     first_messages = map(floordiv, tables.firsts, repeat(MAX_KEYS))
     shows_type = map(all, zip(tables.keys, map(not_, tables.failed), strict=True))  # an empty key fits bytes and str
     return dict(compress(zip(first_messages, tables.values, strict=True), shows_type)).values()
