@@ -3,10 +3,10 @@
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client
-from palm.connectors.files import Files as Files
-from palm.connectors.kafka import Kafka as Kafka
-from palm.connectors.query import Query as Query
-from palm.connectors.table import Table as Table
+from palm.connectors.files.connector import Files as Files
+from palm.connectors.kafka.connector import Kafka as Kafka
+from palm.connectors.sql.query import Query as Query
+from palm.connectors.sql.table import Table as Table
 from palm.core.ledger import Ledger as Ledger
 from palm.core.message import PartFailed as PartFailed
 from palm.core.windows import Window as Window

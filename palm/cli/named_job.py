@@ -132,8 +132,8 @@ def _reads_files(args: argparse.Namespace) -> bool:
 
 
 def _source(args: argparse.Namespace) -> Any:
-    from palm.connectors.files import Files  # imported late to keep plain jobs and `--help` fast
-    from palm.connectors.query import Query
+    from palm.connectors.files.connector import Files  # imported late to keep plain jobs and `--help` fast
+    from palm.connectors.sql.query import Query
 
     class InputFiles(Files):
         _UNKNOWN_SUFFIX = "lines"
@@ -146,8 +146,8 @@ def _source(args: argparse.Namespace) -> Any:
 
 
 def _sinks(args: argparse.Namespace) -> list[Any]:
-    from palm.connectors.files import Files
-    from palm.connectors.table import Table
+    from palm.connectors.files.connector import Files
+    from palm.connectors.sql.table import Table
 
     sinks: list[Any] = [Table(args.table, url=args.database)] if args.table else []
     if args.target != "-":
@@ -156,7 +156,7 @@ def _sinks(args: argparse.Namespace) -> list[Any]:
 
 
 def _kafka(url: str) -> Any:
-    from palm.connectors.kafka import Kafka
+    from palm.connectors.kafka.connector import Kafka
 
     parts = urlsplit(url)
     if not parts.netloc or not parts.path.strip("/") or parts.query:

@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
-from palm.connectors import file_source, readers
-from palm.connectors.csv_rows import CsvRows
-from palm.connectors.csv_writer import CsvWriter, NewColumn, decode_rows
-from palm.connectors.writers import write_file
+from palm.connectors.files import file_source, readers
+from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.csv_writer import CsvWriter, NewColumn, decode_rows
+from palm.connectors.files.writers import write_file
 from palm.named_jobs.unreadable import Unreadable
 from tests.connectors.generation import generated
 from tests.connectors.test_reading_files import read

@@ -26,8 +26,8 @@ from hypothesis import strategies as st
 
 from palm import Client, ConnectorError, Files, Kafka
 from palm.cli.main import main
-from palm.connectors import kafka_source
-from palm.connectors.kafka_topic import Topic
+from palm.connectors.kafka import kafka_source
+from palm.connectors.kafka.kafka_topic import Topic
 from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, UnreadableRecord
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors import merge_progress, writers
-from palm.connectors.csv_writer import CsvWriter, NewColumn
-from palm.connectors.parquet_writer import choose_schema, write_parquet
+from palm.connectors.files import merge_progress, writers
+from palm.connectors.files.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.parquet_writer import choose_schema, write_parquet
 from palm.named_jobs.jobs import find_job
 from palm.named_jobs.row_values import decode_result, typed_column, typed_value
 from palm.payloads.declared import StringForm

@@ -19,8 +19,9 @@ from typing import Any
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.connectors import stored_keys, writers
-from palm.connectors.locations import Location
+from palm.connectors.files import writers
+from palm.connectors.files.locations import Location
+from palm.connectors.sql import stored_keys
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output

@@ -18,7 +18,9 @@ from typing import Any
 
 import pytest
 
-from palm.connectors import csv_rows, file_source, kafka_source, parquet, query
+from palm.connectors.files import csv_rows, file_source, parquet
+from palm.connectors.kafka import kafka_source
+from palm.connectors.sql import query
 from palm.journal.urls import open_journal
 from palm.named_jobs import iterable_sources
 from palm.named_jobs.connector import JobContext

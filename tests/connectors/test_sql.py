@@ -20,7 +20,7 @@ import pytest
 
 import palm
 from palm import Client, ConnectorError, Query, Table
-from palm.connectors.column_mapping import for_postgres
+from palm.connectors.sql.column_mapping import for_postgres
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import palm
 from palm import Client, Query, Table
-from palm.connectors.sql import UserDatabase
+from palm.connectors.sql.database import UserDatabase
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output

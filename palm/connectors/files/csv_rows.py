@@ -17,9 +17,16 @@ from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, S
 
 import msgspec
 
-from palm.connectors.block import Block
-from palm.connectors.csv_cells import AMBIGUOUS_NUMBER, NUMBER_KINDS, OMITTED, CellParser, Spellings, is_text_field
-from palm.connectors.csv_dialect import (
+from palm.connectors.files.block import Block
+from palm.connectors.files.csv_cells import (
+    AMBIGUOUS_NUMBER,
+    NUMBER_KINDS,
+    OMITTED,
+    CellParser,
+    Spellings,
+    is_text_field,
+)
+from palm.connectors.files.csv_dialect import (
     detect_delimiter,
     detect_quoting,
     is_title,
@@ -27,9 +34,9 @@ from palm.connectors.csv_dialect import (
     split_rows,
     without_trailing_blanks,
 )
-from palm.connectors.csv_writer import CsvWriter, mark_nulls, without_formula_escape
-from palm.connectors.read_options import ReadOptions
-from palm.connectors.text import BLANK, TextFile
+from palm.connectors.files.csv_writer import CsvWriter, mark_nulls, without_formula_escape
+from palm.connectors.files.read_options import ReadOptions
+from palm.connectors.files.text import BLANK, TextFile
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.unreadable import Unreadable

@@ -6,7 +6,7 @@ import math
 import time
 from typing import Any, Iterator, Mapping
 
-from palm.connectors.kafka_topic import OFFSET_RESET, Topic, library, log
+from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import RecordBatch
 from palm.named_jobs.unreadable import Unreadable

@@ -10,10 +10,10 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
-from palm.connectors.arrow_columns import ColumnSurvey, completed, to_array, written_type
-from palm.connectors.csv_writer import Rows
-from palm.connectors.locations import Location
-from palm.connectors.parquet import read_parquet
+from palm.connectors.files.arrow_columns import ColumnSurvey, completed, to_array, written_type
+from palm.connectors.files.csv_writer import Rows
+from palm.connectors.files.locations import Location
+from palm.connectors.files.parquet import read_parquet
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE

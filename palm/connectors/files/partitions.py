@@ -9,8 +9,8 @@ from urllib.parse import unquote
 
 import msgspec
 
-from palm.connectors.csv_cells import OMITTED, CellParser
-from palm.connectors.read_options import Format, ReadOptions
+from palm.connectors.files.csv_cells import OMITTED, CellParser
+from palm.connectors.files.read_options import Format, ReadOptions
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field, type_of_hint
 

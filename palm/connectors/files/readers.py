@@ -14,12 +14,12 @@ from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol
 
 import msgspec
 
-from palm.connectors.block import Block
-from palm.connectors.csv_rows import CsvRows
-from palm.connectors.locations import Location
-from palm.connectors.parquet import ParquetRows
-from palm.connectors.read_options import Format, ReadOptions
-from palm.connectors.text import BLANK, SAMPLE_BYTES, TextFile
+from palm.connectors.files.block import Block
+from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.locations import Location
+from palm.connectors.files.parquet import ParquetRows
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.text import BLANK, SAMPLE_BYTES, TextFile
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes

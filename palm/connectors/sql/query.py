@@ -6,8 +6,15 @@ import re
 from itertools import pairwise
 from typing import Any, ContextManager, Sequence
 
-from palm.connectors.column_mapping import type_of_postgres, type_of_sqlite
-from palm.connectors.sql import UserDatabase, base_type_sql, column_names, database_error_text, name_problem, quoted
+from palm.connectors.sql.column_mapping import type_of_postgres, type_of_sqlite
+from palm.connectors.sql.database import (
+    UserDatabase,
+    base_type_sql,
+    column_names,
+    database_error_text,
+    name_problem,
+    quoted,
+)
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.journal.sql_tokens import SQL_TOKEN
 from palm.named_jobs.connector import Batch, Connector, JobContext

@@ -10,9 +10,9 @@ from typing import Any, BinaryIO, Callable, Container, ContextManager, Iterable,
 
 import msgspec
 
-from palm.connectors.csv_writer import CsvWriter, NewColumn, Rows, decode_rows, decoder_for
-from palm.connectors.parquet import read_parquet
-from palm.connectors.read_options import Format
+from palm.connectors.files.csv_writer import CsvWriter, NewColumn, Rows, decode_rows, decoder_for
+from palm.connectors.files.parquet import read_parquet
+from palm.connectors.files.read_options import Format
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.row_values import decode_result, recode_row
@@ -119,8 +119,8 @@ def _write_parquet(
     may_restart: bool,
     dicts: Container[str],
 ) -> None:
-    from palm.connectors.arrow_lines import parse_lines  # imports pyarrow
-    from palm.connectors.parquet_writer import choose_schema, table_of, write_tables
+    from palm.connectors.files.arrow_lines import parse_lines  # imports pyarrow
+    from palm.connectors.files.parquet_writer import choose_schema, table_of, write_tables
 
     def existing_batches() -> Iterator[tuple[Rows, ColumnType]]:
         if open_existing is not None:

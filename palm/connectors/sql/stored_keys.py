@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Mapping
 
-from palm.connectors.sql import quoted
+from palm.connectors.sql.database import quoted
 from palm.errors import JournalError
 from palm.ports.journal import Dialect, Transaction
 

@@ -19,13 +19,13 @@ from functools import partial
 from typing import Callable, Iterator, Sequence
 from urllib.parse import quote
 
-from palm.connectors.csv_writer import CsvWriter, NewColumn
-from palm.connectors.locations import Location, error_text, split_compression
-from palm.connectors.merge_progress import MergeProgress
-from palm.connectors.parquet import import_pyarrow
-from palm.connectors.read_options import Format, ReadOptions
-from palm.connectors.readers import format_of
-from palm.connectors.writers import Opener, encode_lines, typed_batches, write_file
+from palm.connectors.files.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.locations import Location, error_text, split_compression
+from palm.connectors.files.merge_progress import MergeProgress
+from palm.connectors.files.parquet import import_pyarrow
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.readers import format_of
+from palm.connectors.files.writers import Opener, encode_lines, typed_batches, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
@@ -101,7 +101,7 @@ class FileSink:
 
     def _add_parquet_file(self, name: str, part: Opener, types: ColumnType) -> None:
         """Write one of several files, with the schema that they share."""
-        from palm.connectors.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
+        from palm.connectors.files.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
 
         pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
         files = WrittenFiles(self._location, pattern, self._scratch, types)

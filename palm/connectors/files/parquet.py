@@ -11,8 +11,8 @@ from typing import Any, BinaryIO, Callable, Iterator, Mapping
 
 import msgspec
 
-from palm.connectors.block import Block
-from palm.connectors.csv_writer import Rows
+from palm.connectors.files.block import Block
+from palm.connectors.files.csv_writer import Rows
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import decode_result, typed_value
@@ -152,7 +152,7 @@ class _Columns:
     """The column types of a file. A map is a JSON object, unless the function's field is a list of pairs."""
 
     def __init__(self, schema: Any, hinted_fields: Callable[[], Mapping[str, Field] | None]) -> None:
-        from palm.connectors.arrow_columns import is_json_text  # imports pyarrow
+        from palm.connectors.files.arrow_columns import is_json_text  # imports pyarrow
 
         self.types: dict[str, ColumnType] = {}
         self._nested: dict[str, ColumnType] = {}

@@ -15,11 +15,11 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from palm.connectors.locations import FileInfo, Location, error_text
-from palm.connectors.parquet import ParquetRows
-from palm.connectors.partitions import Partitions, add_columns
-from palm.connectors.read_options import Format, ReadOptions
-from palm.connectors.readers import Reader, open_reader
+from palm.connectors.files.locations import FileInfo, Location, error_text
+from palm.connectors.files.parquet import ParquetRows
+from palm.connectors.files.partitions import Partitions, add_columns
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.readers import Reader, open_reader
 from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch

@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
-from palm.connectors.file_sink import FileSink
-from palm.connectors.file_source import FileSource
-from palm.connectors.locations import Location, absolute_url, error_text, without_secrets
-from palm.connectors.read_options import Format, ReadOptions
+from palm.connectors.files.file_sink import FileSink
+from palm.connectors.files.file_source import FileSource
+from palm.connectors.files.locations import Location, absolute_url, error_text, without_secrets
+from palm.connectors.files.read_options import Format, ReadOptions
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink
 from palm.named_jobs.job_types import JobTypes

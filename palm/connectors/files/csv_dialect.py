@@ -12,8 +12,8 @@ import logging
 import re
 from typing import Collection, Iterable, Iterator, Sequence
 
-from palm.connectors.csv_writer import needs_quotes
-from palm.connectors.text import BLANK
+from palm.connectors.files.csv_writer import needs_quotes
+from palm.connectors.files.text import BLANK
 from palm.errors import BadRequest
 
 _DELIMITERS = ",;\t|"

@@ -10,9 +10,9 @@ from typing import Any, Sequence
 
 import msgspec
 
-from palm.connectors.kafka_topic import Topic, library, log
+from palm.connectors.files.writers import foreign_columns
+from palm.connectors.kafka.kafka_topic import Topic, library, log
 from palm.connectors.row_order import RowOrder
-from palm.connectors.writers import foreign_columns
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.job_types import ROW_ORDER_STAGE

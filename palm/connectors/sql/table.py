@@ -9,11 +9,24 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Iterator, NamedTuple, Sequence
 
-from palm.connectors.column_mapping import for_postgres, for_sqlite, in_json_form, postgres_type_for, sqlite_type_for
+from palm.connectors.files.writers import foreign_columns
 from palm.connectors.row_order import Cells, RowOrder
-from palm.connectors.sql import UserDatabase, base_type_sql, column_names, database_error_text, name_problem, quoted
-from palm.connectors.stored_keys import StoredKeys
-from palm.connectors.writers import foreign_columns
+from palm.connectors.sql.column_mapping import (
+    for_postgres,
+    for_sqlite,
+    in_json_form,
+    postgres_type_for,
+    sqlite_type_for,
+)
+from palm.connectors.sql.database import (
+    UserDatabase,
+    base_type_sql,
+    column_names,
+    database_error_text,
+    name_problem,
+    quoted,
+)
+from palm.connectors.sql.stored_keys import StoredKeys
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value

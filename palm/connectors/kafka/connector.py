@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Iterable, Mapping, Protocol
 
 import msgspec
 
-from palm.connectors import kafka_source
-from palm.connectors.kafka_sink import RECORD_PREFIX, KafkaSink, OutgoingRecord
-from palm.connectors.kafka_source import KafkaSource
-from palm.connectors.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
+from palm.connectors.kafka import kafka_source
+from palm.connectors.kafka.kafka_sink import RECORD_PREFIX, KafkaSink, OutgoingRecord
+from palm.connectors.kafka.kafka_source import KafkaSource
+from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, Connector, JobContext, Output

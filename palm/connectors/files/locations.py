@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
-from palm.connectors.member_reader import MemberReader
+from palm.connectors.files.member_reader import MemberReader
 from palm.errors import BadRequest
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
