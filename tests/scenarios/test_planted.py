@@ -33,7 +33,7 @@ CASES = [
     for file in list(bug.caught_by)[: None if ALL else 1]
 ]
 
-CHECKED_BY_TESTS = {"ends/deadline": "tests/sim/test_expired_and_failed.py"}
+CHECKED_BY_TESTS = {"ends/deadline": "tests/server/test_expired_and_failed.py"}
 """Scenarios whose outcome is verified by a test, and not by their own checks."""
 
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine

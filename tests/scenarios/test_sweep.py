@@ -12,7 +12,7 @@ from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 COVERED_BY_SIM_TESTS = ("partition.yaml", "poison/", "ends/deadline", "ends/torn", "store/partition", "functions/once.")
-"""Covered by tests in tests/sim, which use the same seed."""
+"""Covered by tests in tests/server and tests/sim, which use the same seed."""
 NEEDED = {next(iter(bug.caught_by), "") for bug in PLANTED}
 """Run in CI, because each is listed first for a planted bug. Together they detect every bug that any scenario does."""
 WITH_UNIQUE_FAULTS = ("chaos/", "network/old-pipe", "registered/suspended", "registry/goes-back", "restart/upgrade")

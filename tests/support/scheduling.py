@@ -46,7 +46,7 @@ SLOWEST = (
     "tests/named_jobs/test_model",
     "tests/tasks/test_model",
     "tests/system/test_generated_clusters.py",
-    "tests/sim/test_scheduling.py",
+    "tests/server/test_scheduling.py",
     "tests/lab/",
     "tests/testing/",
     "examples/",
