@@ -26,8 +26,10 @@ GENERATES_EXAMPLES = re.compile(r"PALM_ALL_EXAMPLES|support\.examples|^from hypo
 MUTATED = {
     "protocol": (
         "palm/core,palm/runtime",
-        "tests/core tests/runtime tests/wire tests/payloads tests/server tests/sim "
-        "tests/*/test_sweep.py tests/*/test_*_sim.py",
+        (
+            "tests/core tests/runtime tests/wire tests/payloads tests/server tests/sim "
+            "tests/*/test_sweep.py tests/*/test_*_sim.py"
+        ),
     ),
     "tasks": ("palm/tasks", "tests/tasks"),
     "journal": ("palm/journal", "tests/conformance/test_journal*.py tests/tasks"),

@@ -4,8 +4,8 @@ job has had no failures.
 `ClientNode` is built for batches, and a single call would pay for all of its queues. This module repeats what the node
 does for one ordinary message, without them. It either *declines*, by returning None, so that the node handles the
 event, or makes the same changes and returns the same effects as the node. A change to `JobState.add_payloads`,
-`mark_sent` or `end_messages` must therefore be made here too. `tests/server/test_fast_path.py` compares the two paths. See
-also docs/internals/fast-calls.md.
+`mark_sent` or `end_messages` must therefore be made here too. `tests/server/test_fast_path.py` compares the two paths.
+See also docs/internals/fast-calls.md.
 
 There are two ways in:
 
