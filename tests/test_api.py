@@ -9,6 +9,8 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 import palm
 from palm.testing import Simulation
 from tools import api
@@ -72,6 +74,16 @@ def test_an_incomplete_docstring_is_reported() -> None:
 
     expected = ["bottom is not in Args", "base is in Args but is not a parameter", "no Returns", "no Raises"]
     assert list(problems("divide", divide)) == expected
+
+
+def test_a_public_name_without_a_topic_is_reported() -> None:
+    with pytest.raises(LookupError, match="Novelty is public but has no topic"):
+        api.group_by_topic({"Client": palm.Client, "Novelty": object})
+
+
+def test_every_public_name_has_one_entry() -> None:
+    names = [name for module in api.modules() for name in module.__all__]
+    assert sorted(re.findall(r"(?m)^### (\w+)$", api.text())) == sorted(names)
 
 
 def test_examples_in_docstrings_compile() -> None:

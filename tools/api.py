@@ -16,9 +16,28 @@ PAGE = Path(__file__).parents[1] / "docs" / "api.md"
 
 HEAD = """# API reference
 
-Everything that you can import from `palm` and `palm.testing`. Signatures are shown without type annotations.
-This page is generated from the docstrings by `python tools/api.py`.
+Everything that you can import from `palm` and `palm.testing`. The "Testing" topics are in `palm.testing`.
+Signatures are shown without type annotations. This page is generated from the docstrings by `python tools/api.py`.
 """
+
+TOPICS = {
+    "Clients and jobs": "Client AsyncClient Job Outcome Ledger",
+    "Servers and functions": "RegisteredServer rpc function health_check run_server Batch",
+    "Other kinds of server": "MapReduceServer ReduceServer ScatterGatherServer PartFailed SourceServer SinkServer "
+    "ButterflyServer",
+    "Headers and middleware": "middleware ServerCall ClientCall",
+    "Background tasks": "Task AsyncTask TaskInfo TaskTry Schedule",
+    "Named jobs": "Run NamedJobs",
+    "Sources and sinks": "Files Query Table Kafka Connector Record RecordBatch Unreadable",
+    "Streams": "KeyedServer StreamState WindowedServer Window WindowResult FailedEvent",
+    "Key-value stores": "Store AsyncStore",
+    "Exceptions": "PalmError",
+    "Testing in the simulator": "Simulation simulate Harness Link Rollout explore WeakTestWarning",
+    "Testing with Hypothesis": "PalmMachine payloads topologies fault_scripts inject_faults befall Crash Cut Freeze "
+    "RegistryDown",
+    "Testing invariants": "ledger_is_exact nothing_is_open linearizable Operation check_reduction",
+}
+"""The page's sections and their names, in order. Exceptions that are not listed are added to "Exceptions"."""
 
 NOT_CONSTRUCTED = (
     "AsyncStore",
@@ -46,12 +65,29 @@ ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
 
 def text() -> str:
     """Return the whole page."""
-    parts = [HEAD]
-    for module in modules():
-        parts.append(f"## `{module.__name__}`\n")
-        parts.append(", ".join(f"[{name}](#{name.lower()})" for name in _ordered(module)) + "\n")
-        parts += [part for name in _ordered(module) for part in _entry(name, getattr(module, name))]
+    values = {name: getattr(module, name) for module in modules() for name in module.__all__}
+    topics = group_by_topic(values)
+    parts = [HEAD, _contents(topics)]
+    for title, names in topics.items():
+        parts.append(f"## {title}\n")
+        for name in names:
+            parts += _entry(name, values[name])
     return "\n".join(parts)
+
+
+def group_by_topic(values: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the names of each section.
+
+    Raises:
+        LookupError: A public name has no topic, and would be missing from the page.
+    """
+    topics = {title: names.split() for title, names in TOPICS.items()}
+    listed = {name for names in topics.values() for name in names}
+    for name in sorted(values.keys() - listed):
+        if not _is_exception(values[name]):
+            raise LookupError(f"{name} is public but has no topic: add it to TOPICS in tools/api.py")
+        topics["Exceptions"].append(name)
+    return topics
 
 
 def modules() -> list[ModuleType]:
@@ -80,19 +116,21 @@ def sections(value: object) -> dict[str, str]:
     return {title: textwrap.dedent(body).strip() for title, body in SECTION.findall(_docstring(value))}
 
 
-def _ordered(module: ModuleType) -> list[str]:
-    """Return the module's public names: classes and functions first, then exceptions."""
+def _contents(topics: dict[str, list[str]]) -> str:
+    table = "| Topic | Names |\n| --- | --- |\n"
+    for title, names in topics.items():
+        links = ", ".join(f"[{name}](#{name.lower()})" for name in names)
+        table += f"| {title} | {links} |\n"
+    return table
 
-    def is_error(name: str) -> bool:
-        value = getattr(module, name)
-        return inspect.isclass(value) and issubclass(value, Exception)
 
-    return sorted(module.__all__, key=lambda name: (is_error(name), name != "Client", name.lower()))
+def _is_exception(value: Any) -> bool:
+    return inspect.isclass(value) and issubclass(value, Exception)
 
 
 def _entry(name: str, value: Any) -> Iterator[str]:
     yield f"### {name}\n"
-    if inspect.isclass(value) and issubclass(value, Exception):
+    if _is_exception(value):
         yield f"Subclass of `{value.__bases__[0].__name__}`.\n"
     elif name not in NOT_CONSTRUCTED:
         yield _signature(name, value)
