@@ -82,7 +82,7 @@ def _scalars_of(hint: Any) -> set[type]:
 
 
 def _has_type(column: Sequence[Any], hint: Any) -> bool:
-    items = get_args(hint)
+    items = getattr(hint, "__args__", ())  # `get_args` takes longer than checking a short column
     if not set(map(type, column)) <= {tuple if items else hint}:
         return False
     if items and column:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Mapping
-from types import GenericAlias
+from math import isfinite
+from types import GeneratorType, GenericAlias
 from typing import Any, get_args
 
 import msgspec
@@ -21,6 +22,8 @@ from palm.payloads.pair_field import BadPair, PairField
 ENTRY_BYTES = 24
 """The size of a table's entry without its key and value."""
 
+_USUAL_ITERABLES = list, GeneratorType
+_PAIR_CLASSES = tuple, list
 _DICT_ITEMS: Any = type({}.items())
 _DICT_VIEWS: Any = type({}.keys()), type({}.values())
 _JSON = msgspec.json.Encoder()
@@ -39,10 +42,11 @@ class PairCodec:
         self.value = PairField("value", value_hint, is_pickled=is_pickled)
         self._is_pickled = is_pickled
         self._has_plain_keys = bool(self.key.scalars) and float not in self.key.scalars  # 0.0 equals -0.0
+        self._has_plain_values = bool(self.value.scalars)
         self._number_bytes = _number_bytes(value_hint) if self.value.scalars else 0
         self._scalars = self.key.scalars | self.value.scalars
         # In a text that has both, the strings that need a mark cannot be told from the others.
-        self.is_plain = self._has_plain_keys and bool(self.value.scalars) and not {bytes, str} <= self._scalars
+        self.is_plain = self._has_plain_keys and self._has_plain_values and not {bytes, str} <= self._scalars
         self.decode: Callable[[bytes], tuple[Any, Any]] = self._decode_any
         """Returns the key and the value of an encoded pair. The key can only be encoded again, and not compared."""
         if self.is_plain:
@@ -50,40 +54,51 @@ class PairCodec:
 
     # -- from `map` ---------------------------------------------------------------------------------------------------
 
-    def read(self, pairs: Any) -> tuple[list[Any], list[Any], int]:
-        """Return the keys and values that `map` has produced, and a bound on what the values add to `size_of`. No
-        mutable value is shared with the caller or with another pair. Raises BadPair for an invalid pair.
+    def read(self, pairs: Any) -> tuple[list[Any], list[Any], int, int]:
+        """Return the keys and values that `map` has produced, `size_of` the keys, and a bound on what the values add to
+        that. No mutable value is shared with the caller or with another pair. Raises BadPair for an invalid pair.
+
+        A `map` that gets one row of a file usually has one pair, so the cost of each call matters here.
         """
-        if isinstance(pairs, Mapping):
-            pairs = pairs.items()
-        if pairs is not None and not hasattr(pairs, "__iter__"):
-            raise BadPair(f"returned {type(pairs).__name__}, but must return or yield (key, value) pairs")
+        if type(pairs) not in _USUAL_ITERABLES:
+            pairs = _as_iterable(pairs)
         keys: list[Any] = []
         values: list[Any] = []
-        size_bytes, has_plain_keys, has_plain_values = 0, self._has_plain_keys, bool(self.value.scalars)
-        was_yielded = type(pairs) not in (list, tuple, _DICT_ITEMS)
-        if type(pairs) is _DICT_ITEMS and has_plain_keys and has_plain_values:
+        size_bytes, has_plain_keys, has_plain_values = 0, self._has_plain_keys, self._has_plain_values
+        key_hint, value_hint, source = self.key.hint, self.value.hint, type(pairs)
+        are_scalars = has_plain_keys and has_plain_values
+        if source is _DICT_ITEMS and are_scalars:
             key_view, value_view = pairs.mapping.keys(), pairs.mapping.values()
             # A subclass of dict may have its own methods, which list the keys and the values in different orders.
             if (type(key_view), type(value_view)) == _DICT_VIEWS:
-                keys, values, pairs = list(key_view), list(value_view), None
-        for pair in () if pairs is None else pairs:
-            if not isinstance(pair, tuple | list) or len(pair) != 2:
+                keys, values, pairs, are_scalars = list(key_view), list(value_view), (), False
+        for pair in pairs:
+            if not isinstance(pair, _PAIR_CLASSES) or len(pair) != 2:
                 raise BadPair(f"produced {type(pair).__name__} where a (key, value) pair is needed")
             key, value = pair
+            if type(key) is not key_hint or type(value) is not value_hint:
+                are_scalars = False
             if not has_plain_values:  # copy it now, because a generator may change the value when it continues
                 value, encoded = self.value.round_trip(value)
                 size_bytes += len(encoded)
             keys.append(key if has_plain_keys else self._key_for(key))
             values.append(value)
+        if are_scalars and (value_hint is not float or all(map(isfinite, values))):
+            try:  # measuring them also shows that they can be encoded
+                return keys, values, self.size_of(keys), self._size_of_plain(values)
+            except ValueError:
+                pass
+        was_yielded = source not in (list, tuple, _DICT_ITEMS)
         if has_plain_keys:
             keys = self.key.to_plain(keys, was_yielded=was_yielded)
         if has_plain_values:
             values = self.value.to_plain(values, was_yielded=was_yielded)
-            size_bytes = len(_JSON.encode(values))
-            if self._number_bytes:  # `size_of` covers a digit and its comma, so small counts never fill a table
-                size_bytes -= 2 * len(values)
-        return keys, values, size_bytes
+            size_bytes = self._size_of_plain(values)
+        return keys, values, self.size_of(keys), size_bytes
+
+    def _size_of_plain(self, values: list[Any]) -> int:
+        # `size_of` covers a number's digit and its comma, so small counts never fill a table.
+        return len(_JSON.encode(values)) - (2 * len(values) if self._number_bytes else 0)
 
     def _key_for(self, key: Any) -> Any:
         copy, encoded = self.key.round_trip(key)
@@ -152,6 +167,14 @@ class PairCodec:
             return EncodedKey(pickle.dumps(key), ""), value
         comma = _end_of_key(pair)
         return EncodedKey(pair[1:comma], ""), self.value.codec.decode(pair[comma + 1 : -1])
+
+
+def _as_iterable(pairs: Any) -> Any:
+    if isinstance(pairs, Mapping):
+        return pairs.items()
+    if pairs is not None and not hasattr(pairs, "__iter__"):
+        raise BadPair(f"returned {type(pairs).__name__}, but must return or yield (key, value) pairs")
+    return () if pairs is None else pairs
 
 
 def _end_of_key(pair: bytes) -> int:

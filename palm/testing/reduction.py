@@ -96,7 +96,7 @@ def _mapped_values(mapper: Callable[[bytes], Any], codec: PairCodec, payloads: S
     by_key: dict[object, list[bytes]] = {}
     for payload in payloads:
         try:
-            keys, values, _ = codec.read(mapper(payload))
+            keys, values, *_ = codec.read(mapper(payload))
         except BadPair as error:
             raise AssertionError(f"map({payload!r}) {error}") from None
         for key, value in zip(keys, values, strict=True):

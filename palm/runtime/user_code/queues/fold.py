@@ -269,6 +269,11 @@ class FoldCall(RunningFold):
         must_admit = work.expires is not None or self._context.begins is not None
         form, sequences = batch.header.form, batch.sequences
         payloads = cast(list[bytes], batch.payloads)  # failures never get here
+        last_index = self.order[-1]
+
+        def failed(user_error: UserCodeError, key: Key) -> bytes:
+            return self._error_for(index, user_error, key)
+
         for index in self.order:
             work.index = index
             outcome: object = self._begin(index) if must_admit or self.abandoned else None
@@ -279,9 +284,7 @@ class FoldCall(RunningFold):
                     else:
                         parts = decode_parts(payloads[index]) if form else (payloads[index],)
                         if isinstance(folding, MapFolding):
-                            copy_context().run(
-                                folding.add, int(sequences[index]), parts, partial(self._error_for, index)
-                            )
+                            copy_context().run(folding.add, int(sequences[index]), parts, failed)
                         elif errors := copy_context().run(folding.add, int(sequences[index]), parts):
                             for key, key_error in errors.items():
                                 folding.partials[-1].failed[key] = self._key_failed(index, key_error, key)
@@ -293,9 +296,9 @@ class FoldCall(RunningFold):
                     text = f"received invalid input: {error}"
                     outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
             # The list only grows, so the batch that reports the tables has always passed this test.
-            if isinstance(folding, MapFolding) and index == self.order[-1] and self is self._shared.calls[-1]:
+            if index == last_index and isinstance(folding, MapFolding) and self is self._shared.calls[-1]:
                 as_columns = decode_metadata(batch.header.metadata).ends_in_map_reduce
-                folding.encode_partials(partial(self._error_for, index), as_columns=as_columns)
+                folding.encode_partials(failed, as_columns=as_columns)
             yield outcome
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:

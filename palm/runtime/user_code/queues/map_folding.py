@@ -26,6 +26,8 @@ from palm.wire.fold import decode_tables
 MAX_TABLE_BYTES = PAYLOAD_CEILING_BYTES * 7 // 8
 """The limit on a table's estimated size. The rest of a message is left for values that grow as they are combined."""
 
+_MISSING = object()
+
 Function = Callable[[Any, Any], Any]
 
 
@@ -56,31 +58,39 @@ class MapFolding:
 
     def add(self, sequence: int, payloads: Sequence[bytes], failed: KeyFailed) -> None:
         """Add all payloads of a message. Raises `UserCodeError`, and adds none of them, if `map` fails."""
-        keys, values, value_bytes = self._pairs_of(payloads)
-        partial = self._partial_for(sequence, len(keys), self._codec.size_of(keys) + value_bytes)
-        key_count = len(partial.values)
-        self._fold(partial, keys, values, failed)
-        new_keys = list(islice(reversed(partial.values), len(partial.values) - key_count))
-        partial.size_bytes += self._codec.size_of(new_keys) + value_bytes
-        partial.count += 1
-        partial.encoded = None
-
-    def _pairs_of(self, payloads: Sequence[bytes]) -> tuple[list[Any], list[Any], int]:
-        keys: list[Any] = []
-        values: list[Any] = []
-        value_bytes = 0
         try:
-            is_interruptible = True  # noqa: F841  # see `signal_guard`
-            for payload in payloads:
-                more_keys, more_values, more_bytes = self._codec.read(self._map(payload))
-                keys += more_keys
-                values += more_values
-                value_bytes += more_bytes
+            is_interruptible = True  # see `signal_guard`
+            read = self._codec.read(self._map(payloads[0])) if len(payloads) == 1 else self._read_each(payloads)
+            is_interruptible = False  # noqa: F841  # read from the stack
         except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
             raise
         except BaseException as error:  # anything else that user code raises fails the message
             raise UserCodeError(None, refusal_for(error)) from error
-        return keys, values, value_bytes
+        keys, values, key_bytes, value_bytes = read
+        partial = self._partial_for(sequence, len(keys), key_bytes + value_bytes)
+        key_count = len(partial.values)
+        self._fold(partial, keys, values, failed)
+        new_count = len(partial.values) - key_count
+        if new_count == len(keys):
+            partial.size_bytes += key_bytes
+        elif new_count:
+            partial.size_bytes += self._codec.size_of(list(islice(reversed(partial.values), new_count)))
+        partial.size_bytes += value_bytes
+        partial.count += 1
+        partial.encoded = None
+
+    def _read_each(self, payloads: Sequence[bytes]) -> tuple[list[Any], list[Any], int, int]:
+        """Map the parts of a message, and join what `PairCodec.read` returns for them."""
+        keys: list[Any] = []
+        values: list[Any] = []
+        key_bytes = value_bytes = 0
+        for payload in payloads:
+            more_keys, more_values, more_key_bytes, more_value_bytes = self._codec.read(self._map(payload))
+            keys += more_keys
+            values += more_values
+            key_bytes += more_key_bytes
+            value_bytes += more_value_bytes
+        return keys, values, key_bytes, value_bytes
 
     def _partial_for(self, sequence: int, key_count: int, size_bytes: int) -> PartialResult:
         if self.partials:
@@ -93,8 +103,8 @@ class MapFolding:
         return self.partials[-1]
 
     def _fold(self, partial: PartialResult, keys: list[Any], values: list[Any], failed: KeyFailed) -> None:
-        table, function, missing = partial.values, self._function, object()
-        pairs = zip(keys, values, strict=True)
+        table, function, missing = partial.values, self._function, _MISSING
+        pairs = zip(keys, values)  # noqa: B905  # `strict` takes as long as folding a pair
         for key, value in pairs:
             if (before := table.get(key, missing)) is not missing:
                 try:
@@ -102,7 +112,7 @@ class MapFolding:
                     combined = function(before, value)
                     table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
                     is_interruptible = False
-                except KeyboardInterrupt:  # as in `_pairs_of`
+                except KeyboardInterrupt:  # as in `add`
                     raise
                 except BaseException as error:  # fails the key, and no message
                     is_interruptible = False  # noqa: F841  # read from the stack
@@ -192,7 +202,7 @@ class MapFolding:
                 combined = function(values[target], value)
                 values[target] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
                 is_interruptible = False
-            except KeyboardInterrupt:  # as in `_pairs_of`
+            except KeyboardInterrupt:  # as in `add`
                 raise
             except BaseException as error:  # as in `_fold`
                 is_interruptible = False  # noqa: F841  # read from the stack
