@@ -15,8 +15,9 @@ from django.db import Error, connections, transaction
 from palm.errors import JournalError
 from palm.journal import named_pipes, replication
 from palm.journal.placeholders import with_percent_placeholders
-from palm.journal.schema import MIGRATIONS, is_current, migrate
+from palm.journal.schema import MIGRATIONS
 from palm.journal.subscriptions import channel_id
+from palm.journal.upgrade import upgrade
 from palm.journal.urls import database_at
 from palm.ports.journal import Dialect, Row, Transaction, confirming
 
@@ -86,9 +87,7 @@ class DjangoJournal:
         )
 
     def migrate(self) -> None:
-        with self.transaction() as tx:
-            if not is_current(tx, self.dialect, self.url, MIGRATIONS):
-                migrate(tx, self.dialect, self.url, MIGRATIONS)
+        upgrade(self.transaction, self.dialect, self.url, MIGRATIONS)
 
     def _sqlite_path(self) -> str:
         """Ask SQLite for the file, because the setting may be a relative path or a URI. It is "" for memory."""

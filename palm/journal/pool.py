@@ -11,8 +11,9 @@ from typing import Callable, Iterator, Protocol, Sequence
 
 from palm.errors import JournalError
 from palm.journal.forks import postponing_forks
-from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
+from palm.journal.schema import MIGRATIONS, Migration
 from palm.journal.subscriptions import Listener, Subscriptions
+from palm.journal.upgrade import upgrade
 from palm.ports.journal import TIMEOUT_S, Dialect, Transaction, confirming
 
 MAX_CONNECTIONS = 8
@@ -116,17 +117,7 @@ class PooledJournal:
                 idle.pop(0).close()
 
     def _migrate(self) -> None:
-        transaction = contextmanager(self._transact)
-        with transaction(read_only=True) as tx:
-            is_needed = not is_current(tx, self.dialect, self.url, self._migrations)
-        if is_needed:
-            try:
-                with transaction(read_only=False) as tx:
-                    migrate(tx, self.dialect, self.url, self._migrations)
-            except JournalError as error:
-                if error.reason == "refused":
-                    error.args = (f"{error} (run `palm journal migrate` as a role that may create and alter tables)",)
-                raise
+        upgrade(contextmanager(self._transact), self.dialect, self.url, self._migrations)
         self._is_migrated = True
 
     def _transact(self, read_only: bool) -> Iterator[Transaction]:
