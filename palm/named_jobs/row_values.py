@@ -112,6 +112,15 @@ def typed_value(value: Any, column_type: ColumnType) -> Any:
     return value
 
 
+def typed_result(result: Any, payload: bytes, types: ColumnType) -> Any:
+    """Like `typed_value`, for a whole result. In a tuple without hints, the payload's marks tell bytes from text."""
+    value = typed_value(result, types)
+    if not isinstance(result, list) or marks.BASE64 not in payload:
+        return value
+    are_bytes = [marks.mark_of(item) == marks.BASE64 for item in marks.parse_marked(payload)]
+    return [typed_value(item, "binary") if is_bytes else item for item, is_bytes in zip(value, are_bytes, strict=True)]
+
+
 def typed_column(values: list[Any], column_type: ColumnType) -> list[Any]:
     """Like `typed_value` for each value, but without running Python code for each if they are plain scalars."""
     classes = set(map(type, values)) - {type(None)}

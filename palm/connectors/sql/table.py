@@ -6,7 +6,7 @@ import re
 import zlib
 from contextlib import contextmanager
 from functools import partial
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import Any, Iterator, NamedTuple, Sequence
 
 from palm.connectors.files.writers import foreign_columns
@@ -29,7 +29,7 @@ from palm.connectors.sql.database import (
 from palm.connectors.sql.stored_keys import StoredKeys
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
-from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
+from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_result
 from palm.named_jobs.shared_state import CommitsLost
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
@@ -210,16 +210,17 @@ class Table(Connector):
             tx.execute("SELECT set_config('array_nulls', 'on', true), set_config('extra_float_digits', '3', true)")
         order, may_repeat = RowOrder(self._job, self.describe()), journal_tx is None
         results = [decode_result(payload, output.form, output.types) for payload in output.payloads]
-        values = [typed_value(result, output.types) for result in results]
+        values = list(map(typed_result, results, output.payloads, repeat(output.types)))
         columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
         raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
-        columns = self._widen(tx, columns, rows, output.types)
+        types = _types_by_column(output.types, columns)
+        columns = self._widen(tx, columns, rows, types)
         if ID_COLUMN in columns:
             # A source's own ids are unique only within one job, and several jobs may share the table.
             for id, raw_row, row in zip(output.ids, raw_rows, rows, strict=True):
                 raw_row[ID_COLUMN] = row[ID_COLUMN] = id if self._job.token in id else f"{self._job.token}:{id}"
         key = self._upsert_key(columns, rows) if may_repeat or self._key else []
-        cells = self._cells(raw_rows, rows, columns, key, output.types)
+        cells = self._cells(raw_rows, rows, columns, key, types)
         sequences = output.ranks or output.sequences
         if key in ([], [ID_COLUMN]) or not sequences:
             self._write_updates(tx, [(row, {}) for row in cells], key, columns)
@@ -436,6 +437,14 @@ class Table(Connector):
                 f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
             )
         return key
+
+
+def _types_by_column(types: ColumnType, columns: dict[str, _Column]) -> ColumnType:
+    """Give the types of a tuple's items the names of the columns that the items go into."""
+    names = [name for name in columns if name != ID_COLUMN]
+    if isinstance(types, dict) and len(names) > 1 and list(types) == list(map(str, range(len(names)))):
+        return dict(zip(names, types.values(), strict=True))
+    return types
 
 
 def _has_begun(job: JobContext) -> bool:

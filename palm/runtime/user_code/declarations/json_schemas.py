@@ -5,12 +5,12 @@ from __future__ import annotations
 import types
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
 from palm.core.kinds import Traits
-from palm.payloads.codecs import form_of, is_json, remove_from_union
+from palm.payloads.codecs import form_of, is_json, remove_from_union, unwrap_hint
 from palm.payloads.column_types import field_of_hint, fields_of_hint, kind_of, type_of_hint
 from palm.payloads.declared import StringForm
 from palm.payloads.pydantic.codec import wants_pydantic
@@ -50,7 +50,10 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         fields = {
             key: field_of_hint(hint)._replace(has_default=key not in rpc.required) for key, hint in rpc.hints.items()
         }
-    result_type = type_of_hint(result.type) if is_json(*result) else None
+    # A tuple with bytes is raw as a parameter, but JSON as a result.
+    result_class = get_origin(unwrap_hint(remove_from_union(result.type, types.NoneType)))
+    is_tuple = result_class is tuple and result.codec_name is None
+    result_type = type_of_hint(result.type) if is_tuple or is_json(*result) else None
     if traits.window is not None:
         key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
         key = key if key in _KEY_TYPES else None
