@@ -19,8 +19,11 @@ from palm.core.reduction.tables import PARTITIONS, Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.columns import Columns, decode_columns, has_columns
 from palm.wire.failure import encode_failure
-from palm.wire.metadata import ENDS_IN_MAP_REDUCE, HAS_PAIRS
+from palm.wire.metadata import ENDS_IN_MAP_REDUCE, FINISHES, HAS_PAIRS
 from palm.wire.palm_pb2 import Fold, KeyIdentities
+
+FINISH = Fold(finish=True).SerializeToString()
+"""Precedes a table whose keys are to be finished, and the table of their results."""
 
 _INDEX = Fold(partition_bytes=[0] * PARTITIONS).SerializeToString()
 _INDEX_TAG = _INDEX.rstrip(b"\0")
@@ -132,6 +135,8 @@ TABLE_CODEC = TableCodec(
     join_partitions,
     HAS_PAIRS,
     ENDS_IN_MAP_REDUCE,
+    FINISHES,
+    FINISH,
 )
 
 

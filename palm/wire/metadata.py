@@ -43,6 +43,9 @@ HAS_PAIRS = MetadataMessage(has_pairs=True).SerializeToString()
 ENDS_IN_MAP_REDUCE = MetadataMessage(ends_in_map_reduce=True).SerializeToString()
 """Sets `Metadata.ends_in_map_reduce` in the same way."""
 
+FINISHES = MetadataMessage(finishes=True).SerializeToString()
+"""Sets `Metadata.finishes` in the same way."""
+
 TRACE_HEADERS = ("baggage", "tracestate", "traceparent")
 """The W3C tracing headers, in the order in which they are dropped if a message's headers exceed the limits."""
 
@@ -82,6 +85,8 @@ class Metadata(NamedTuple):
     """Whether the payloads for the route's first stage are the results of a `MapReduceServer`."""
     ends_in_map_reduce: bool = False
     """Whether the route's last stage is a `MapReduceServer`, and the client can read `palm.wire.columns`."""
+    finishes: bool = False
+    """Whether the client knows that the map-reduce's function has the option `finish`, and will ask for that step."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -222,6 +227,7 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.deadline_lag_us * 1_000,
         message.has_pairs,
         message.ends_in_map_reduce,
+        message.finishes,
     )
 
 

@@ -42,9 +42,9 @@ class Emission(NamedTuple):
 class Phase:
     """The state of a section of a job's route that ends at a reduce server."""
 
-    def __init__(self, every: int, *, maps: bool = False) -> None:
+    def __init__(self, every: int, *, maps: bool = False, finishes: bool = False) -> None:
         self.maps = maps
-        self.reduction = Reduction(every, merges_by_size=maps)
+        self.reduction = Reduction(every, merges_by_size=maps, finishes=finishes)
         self.absorbed = 0
         """The number of messages that have been combined into a partial result but have not ended yet. A message stays
         in this count while its reduced result is passing through the rest of the route.

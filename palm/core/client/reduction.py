@@ -52,7 +52,7 @@ class Partial:
     If that merge failed, `failure` holds the failure's payload and status.
     """
 
-    __slots__ = ("table", "level", "failure", "is_large")
+    __slots__ = ("table", "level", "failure", "is_large", "is_final")
 
     def __init__(self, table: list[bytes] | None, level: int = 0) -> None:
         self.table = table
@@ -60,6 +60,8 @@ class Partial:
         self.failure: MergeFailure | None = None
         self.is_large = False
         """Whether it is merged from a map-reduce's tables that are too large for one worker to decode at once."""
+        self.is_final = False
+        """Whether its values are the results of a map-reduce's `finish`."""
 
     @property
     def is_busy(self) -> bool:
@@ -108,11 +110,13 @@ class Reduction:
     """The state of one job's reduction at one stage of its route.
 
     The reduction produces one result for each group of `every` consecutive messages. If the group size `every` is 0,
-    the reduction produces a single result at the end of the job.
+    the reduction produces a single result at the end of the job. With `finishes`, a group's merged table goes through
+    one more round.
     """
 
-    def __init__(self, every: int, *, merges_by_size: bool = False) -> None:
+    def __init__(self, every: int, *, merges_by_size: bool = False, finishes: bool = False) -> None:
         self.every = every
+        self.finishes = finishes
         self._merges_by_size = merges_by_size
         self.partial_count = 0
         """The number of partial results that the client holds, including those that a merge is still computing."""
@@ -177,8 +181,16 @@ class Reduction:
             ignore_levels = is_crowded or is_large or self._is_complete(covered)
             for start, stop in reversed(_mergeable(covered.partials, ignore_levels)):
                 rounds.append(self._start_round(covered, start, stop))
+            if self.finishes and self._is_ready_to_finish(covered):
+                rounds.append(self._start_round(covered, 0, 1))
+                covered.partials[0].is_final = True
         self._changed.clear()
         return rounds
+
+    def _is_ready_to_finish(self, covered: _Range) -> bool:
+        if not self._is_complete(covered) or len(covered.partials) != 1:
+            return False
+        return covered.partials[0].table is not None and not covered.partials[0].is_final
 
     def _start_round(self, covered: _Range, start: int, stop: int) -> Round:
         merged = covered.partials[start:stop]

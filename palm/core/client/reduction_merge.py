@@ -25,6 +25,11 @@ ENTRY_OVERHEAD_BYTES = 32
 identity and value.
 """
 
+MIN_FINISH_REQUESTS = 64
+FINISH_REQUEST_KEYS = 256
+FINISH_REQUEST_BYTES = 1024 * 1024
+"""Keys are finished in many small requests, because `finish` may be slow, and its results larger than the pairs."""
+
 
 class TableMerge:
     """Merges adjacent partial results of a reduction into one, in one or more steps.
@@ -149,7 +154,28 @@ class PartitionMerge:
         return not self._origins
 
 
-Merge = TableMerge | PartitionMerge
+class TableFinish:
+    """Has a map-reduce's workers apply `finish` to a merged table. It is used like a `TableMerge` with one step."""
+
+    def __init__(self, tables: list[bytes], codec: TableCodec) -> None:
+        self.chunks: list[bytes] = []
+        self._tables = tables
+        self._codec = codec
+        self._request_count = 0
+
+    def requests(self) -> list[bytes]:
+        table, self._tables = Table.concatenate(map(self._codec.decode, self._tables)), []
+        by_keys, by_bytes = len(table.keys) // FINISH_REQUEST_KEYS, sum(map(len, table.values)) // FINISH_REQUEST_BYTES
+        self._request_count = count = min(len(table.keys), max(MIN_FINISH_REQUESTS, by_keys, by_bytes))
+        # The first keys are often the most frequent and the largest, so each request gets keys from the whole table.
+        return [self._codec.finish_prefix + self._codec.encode(table[start::count]) for start in range(count)]
+
+    def record_answer(self, index: int, table: bytes) -> bool:
+        self.chunks.append(table)
+        return len(self.chunks) == self._request_count
+
+
+Merge = TableMerge | PartitionMerge | TableFinish
 
 
 def start_merge(tables: list[bytes], codec: TableCodec, reducer: Stage, *, is_large: bool = False) -> Merge:

@@ -101,6 +101,10 @@ class Table:
             None if self.identities is None else list(compress(self.identities, selectors)),
         )
 
+    def __getitem__(self, part: slice) -> Table:
+        identities = None if self.identities is None else self.identities[part]
+        return Table(self.keys[part], self.values[part], self.firsts[part], self.failed[part], identities)
+
     def partition_numbers(self) -> list[int]:
         """Return the partition of each entry, by a hash of its key that is the same in every process."""
         names: Sequence[Any] = self.groups()
@@ -154,3 +158,7 @@ class TableCodec(NamedTuple):
     """The metadata that marks a job's payloads as the results of a map-reduce."""
     map_reduce_metadata: bytes
     """The metadata that marks a job's last stage as a map-reduce, which may then encode its tables by column."""
+    finish_metadata: bytes
+    """The metadata that tells a map-reduce that the client will have its keys finished."""
+    finish_prefix: bytes
+    """Precedes a table whose keys are to be finished, and the table of their results."""

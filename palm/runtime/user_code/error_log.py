@@ -14,6 +14,7 @@ from palm.core.text.printable import printable_lines
 from palm.runtime.logs.logged_exception import LoggedException
 from palm.runtime.logs.ring import restore_logging
 from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.wire.fold import FINISH
 
 LOG = logging.getLogger("palm.server")
 REPEAT_INTERVAL_NS = 10_000_000_000
@@ -91,7 +92,8 @@ def _describe_current_message(is_reducing: bool) -> tuple[str, dict[str, object]
     job = f"{header.job.client}/{header.job.number}"
     trace = Envelope(work, work.index).trace.hex()
     if header.form == PayloadForm.TABLES:
-        return " while merging partial results", {"palm_trace": trace}
+        is_finish = work.batch.payloads[work.index][: len(FINISH)] == FINISH
+        return " in finish" if is_finish else " while merging partial results", {"palm_trace": trace}
     if is_reducing or len(work.together) > 1:  # the current message may not be the cause
         return f" in a batch of job {job}", {"palm_job": job, "palm_trace": trace}
     fields = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}

@@ -67,6 +67,7 @@ class Options:
     rate: float = 0.0
     """The maximum number of calls per second across all instances, or 0 for no limit."""
     cancellable: bool | None = None
+    finish: Callable[[Any, Any], Any] | None = None
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
 
@@ -116,6 +117,7 @@ def function(
     callers: Collection[str] | None = None,
     rate: str | None = None,
     cancellable: bool | None = None,
+    finish: Callable[[Any, Any], Any] | None = None,
 ) -> Callable[[F], F]: ...
 
 
@@ -136,6 +138,7 @@ def function(
     callers: Collection[str] | None = None,
     rate: str | None = None,
     cancellable: bool | None = None,
+    finish: Callable[[Any, Any], Any] | None = None,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
@@ -185,6 +188,9 @@ def function(
         cancellable: What happens to nested calls when the caller leaves. By default they run to their end, but those
             that the function is waiting for see `self.message.cancelled`. With True, they are cancelled, and the
             function is interrupted while it waits for one. With False, they are not told.
+        finish: For a function of a `MapReduceServer`, a plain function that takes a key and its final value, and
+            returns the result that replaces their pair, or None to drop the key. It runs on the workers for every key.
+            The result is encoded by its return hint, or else by its own type, whatever `codec` is.
 
     Returns:
         The method itself, with the options attached.
@@ -242,6 +248,7 @@ def function(
             ),
             rate=0.0 if rate is None else calls_per_second(name, rate),
             cancellable=cancellable,
+            finish=finish,
             rpc=options_of(decorated).rpc,
         )
         if options.max_backoff_ns < options.backoff_ns:

@@ -10,6 +10,8 @@ from typing import Any, get_args, get_origin
 from palm.errors import BadRequest
 from palm.payloads.codecs import (
     CodecName,
+    ValueCodec,
+    codec_of,
     describe_hint,
     is_iterator_hint,
     items_hint,
@@ -48,6 +50,19 @@ def pair_hints(mapper: Function, function: Function, name: str) -> tuple[Any, An
             f"but their hints are {', '.join(map(describe_hint, given))}"
         )
     return key, given[0] if given else Any
+
+
+def finish_hint(finish: Function) -> Any:
+    """Return the hint of the results of a function's `finish` option, or None if it has none."""
+    return hints_of(finish, "finish", None)[1]
+
+
+def finish_codec_of(finish: Function) -> ValueCodec | None:
+    """Return the codec for the results of `finish`, or None if each is encoded by its own type."""
+    try:
+        return codec_of(finish_hint(finish), None, "result")
+    except TypeError as error:
+        raise BadRequest(f"the return hint of finish: {error}; use types that JSON has, or bytes") from error
 
 
 def _mapped_hints(returned: Any) -> tuple[Any, ...]:

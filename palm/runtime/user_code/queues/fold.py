@@ -38,17 +38,23 @@ from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, wi
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.queues.map_finishing import Finisher
 from palm.runtime.user_code.queues.map_folding import MapFolding
 from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure, shorten
-from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
+from palm.wire.fold import FINISH, decode_parts, decode_tables, encode_partial, encode_table
 from palm.wire.metadata import decode_metadata
 
 MAX_DETAILED_ERROR_BYTES = PAYLOAD_CEILING_BYTES // 8
 """Once the errors of a map-reduce's batch total this much, further ones are shortened so that its tables still fit."""
 
 SHORT_ERROR_TEXT_BYTES = 200
+
+_CANNOT_FINISH = (
+    "has the option finish, which this job does not know of: upgrade its client to a release after 0.6.0, or run the "
+    "job again if it began before the option was deployed"
+)
 
 
 class ReductionSettings(NamedTuple):
@@ -216,10 +222,17 @@ class FoldCall(RunningFold):
     """A reduction whose user functions run in the instance's own process instead of in child processes."""
 
     def __init__(
-        self, context: CallContext, name: str, reducing: ReductionSettings, pairs: PairCodec | None, effect: Invoke
+        self,
+        context: CallContext,
+        name: str,
+        reducing: ReductionSettings,
+        pairs: PairCodec | None,
+        finisher: Finisher | None,
+        effect: Invoke,
     ) -> None:
         super().__init__(context, name, effect)
         self.maps = pairs is not None
+        self._finisher = finisher
         self._error_bytes = 0
         function: Any = context.outcomes.function(name)  # a reducer takes two payloads
         check_first = getattr(function, DECODER_ATTRIBUTE, None)
@@ -274,6 +287,7 @@ class FoldCall(RunningFold):
         def failed(user_error: UserCodeError, key: Key) -> bytes:
             return self._error_for(index, user_error, key)
 
+        would_skip_finish = self._finisher is not None and not decode_metadata(batch.header.metadata).finishes
         for index in self.order:
             work.index = index
             outcome: object = self._begin(index) if must_admit or self.abandoned else None
@@ -281,6 +295,8 @@ class FoldCall(RunningFold):
                 try:
                     if form and form == PayloadForm.TABLES:
                         outcome = copy_context().run(self._fold_tables, index, payloads[index], self.attempt(index))
+                    elif would_skip_finish:
+                        outcome = self._failure("BAD_REQUEST", "BadRequest", _CANNOT_FINISH, self.attempt(index))
                     else:
                         parts = decode_parts(payloads[index]) if form else (payloads[index],)
                         if isinstance(folding, MapFolding):
@@ -303,6 +319,9 @@ class FoldCall(RunningFold):
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         folding, failed = self._shared.folding, partial(self._key_failed, index)
+        if self._finisher is not None and payload.startswith(FINISH):
+            results = self._encode_table(self._finisher.finish_table(decode_tables(payload), failed), attempt)
+            return FINISH + results if isinstance(results, bytes) else results
         if isinstance(folding, MapFolding):
             merged = folding.merge(payload, failed)
         else:
