@@ -1,4 +1,4 @@
-# A server, a gateway and a single-member etcd.
+# A server, a gateway and a single-member etcd. The pods meet the Pod Security level `restricted`.
 #   kubectl create secret generic palm --from-literal token="$(openssl rand -hex 32)"
 #   kubectl create configmap server --from-file examples/single/shout.py
 #   kubectl apply -f deploy/kubernetes.yaml
@@ -17,6 +17,8 @@ spec:
     metadata:
       labels: { app: etcd }
     spec:
+      # etcd's image would run as root. fsGroup makes the volume writable, including the files that it already has.
+      securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: etcd
           image: quay.io/coreos/etcd:v3.5.30
@@ -31,7 +33,7 @@ spec:
             # 256 MiB. The volume must also hold the write-ahead log, and a second copy during a defragmentation.
             - --quota-backend-bytes=268435456
             - --snapshot-count=10000
-          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           ports:
             - containerPort: 2379
           readinessProbe:
@@ -70,13 +72,13 @@ spec:
       labels: { app: shout }
     spec:
       terminationGracePeriodSeconds: 45 # longer than --drain (30 s)
-      securityContext: { runAsNonRoot: true }
+      securityContext: { runAsNonRoot: true, seccompProfile: { type: RuntimeDefault } }
       initContainers:
         # A server that cannot reach etcd at startup exits, and Kubernetes would back off for up to 5 minutes.
         - name: wait-for-etcd
           image: palm
           imagePullPolicy: IfNotPresent
-          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           command: [sh, -c, until palm ps; do sleep 1; done]
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
@@ -90,7 +92,7 @@ spec:
           args: [run, shout.py, --json-logs]
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
-          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           startupProbe: # `palm health` fails until __init__ has returned; this allows it 10 minutes
             exec: { command: [palm, health] }
             timeoutSeconds: 5
@@ -126,7 +128,7 @@ spec:
       labels: { app: gateway }
     spec:
       terminationGracePeriodSeconds: 55 # longer than preStop plus --drain (30 s)
-      securityContext: { runAsNonRoot: true, fsGroup: 1000 }
+      securityContext: { runAsNonRoot: true, fsGroup: 1000, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: gateway
           image: palm
@@ -138,7 +140,7 @@ spec:
               exec: { command: [sleep, "10"] }
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
-          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
+          securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           resources:
             requests: { memory: 256Mi }
             limits: { memory: 1Gi }

@@ -90,3 +90,17 @@ def test_the_gateway_pod_keeps_serving_until_it_has_left_its_service_and_then_ha
     program, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     drain_s = make_parser(["gateway"]).parse_args(pod["containers"][0]["args"]).drain
     assert program == "sleep" and 5 <= int(seconds) < pod["terminationGracePeriodSeconds"] - drain_s
+
+
+def test_pods_meet_the_restricted_security_level() -> None:
+    for name, workload in workloads().items():
+        pod = workload["template"]["spec"]
+        assert not pod.keys() & {"hostNetwork", "hostPID", "hostIPC"}, name
+        for volume in pod.get("volumes", ()):
+            assert volume.keys() <= {"name", "configMap", "secret", "emptyDir"}, name
+        for container in (*pod.get("initContainers", ()), *pod["containers"]):
+            context = pod["securityContext"] | container["securityContext"]
+            assert context["runAsNonRoot"] and not context["allowPrivilegeEscalation"], name
+            assert context["seccompProfile"] == {"type": "RuntimeDefault"}, name
+            assert context["capabilities"] == {"drop": ["ALL"]}, name
+            assert container["image"] == "palm" or context["runAsUser"] > 0, name  # PALM's image names its own user
