@@ -140,3 +140,26 @@ asyncio.run(main())
 def test_forked_child_holds_none_of_the_servers_locks(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", LOCKS, tmp_path], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+UNDER_UVLOOP = """
+import asyncio, os, uvloop
+from palm.net.threads.coroutine_loop import CoroutineLoop
+
+async def fork(item):
+    if not (pid := os.fork()):
+        os._exit(0)
+    os.waitpid(pid, 0)
+    return type(asyncio.get_running_loop()).__module__
+
+asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())
+loop = CoroutineLoop()
+loop.start(fork, [None], lambda index, result: print(result), loop.stop, None)
+loop.run()
+"""
+
+
+def test_fork_under_uvloop_logs_no_error() -> None:
+    program = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", UNDER_UVLOOP]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr) == ("uvloop\n", "")

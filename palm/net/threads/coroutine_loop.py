@@ -77,7 +77,8 @@ class CoroutineLoop:
         """
         if self._thread == threading.get_ident():
             self._loop.stop()
-            self._loop._ready.clear()  # type: ignore[attr-defined]  # asyncio has no public API for this
+            # asyncio has no public API for this. uvloop has none at all, and runs its ready callbacks before it stops.
+            getattr(self._loop, "_ready", []).clear()
 
 
 class _Batch:
