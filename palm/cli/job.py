@@ -68,12 +68,19 @@ def run(args: argparse.Namespace) -> int:
                 files.callback(target.close)
                 target.check_not_an_input(source)
         except OSError as error:
-            print_notice("job", f"{error.filename}: {error.strerror}")
+            print_notice("job", f"{error.filename}: {error.strerror}{_advice(error, args.source)}")
             return 2
         except BadRequest as error:
             print_notice("job", error)
             return 2
         return _run(args, source, target)
+
+
+def _advice(error: OSError, source: str) -> str:
+    needs_name = isinstance(error, IsADirectoryError) or "*" in source or "://" in source
+    if needs_name and error.filename == source:
+        return "; only a named job reads a directory, glob or URL: add --name NAME"
+    return ""
 
 
 def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | None) -> int:

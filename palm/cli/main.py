@@ -9,9 +9,10 @@ from collections.abc import Collection, Sequence
 from importlib import import_module
 from io import TextIOWrapper
 
+import palm
 from palm.cli.output import print_error, print_notice
 from palm.cli.parser import CommandParser
-from palm.cli.subcommands import CHECKING_SUBCOMMANDS, SUBCOMMANDS
+from palm.cli.subcommands import CHECKING_SUBCOMMANDS, SUBCOMMANDS, overview
 from palm.errors import PalmError
 from palm.net.system.startup import importing_without_gc
 from palm.process.parent import end_with_parent
@@ -23,9 +24,7 @@ class _CheckingParser(CommandParser):
 
 class _Version(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from importlib.metadata import version  # imported late, because it is slow to load
-
-        print(f"palm {version('palm-cluster')}")
+        print(f"palm {palm.__version__}")
         parser.exit()
 
 
@@ -112,11 +111,16 @@ def make_parser(loaded: Collection[str], *, lists_all: bool = True) -> CommandPa
     The others are needed only for help and spelling suggestions, and are left out unless `lists_all` is true.
     """
     parser_class = _CheckingParser if loaded and set(loaded) <= set(CHECKING_SUBCOMMANDS) else CommandParser
-    parser = parser_class(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
+    parser = parser_class(
+        prog="palm",
+        description="Clusters of streaming RPC servers that lose no message.",
+        epilog=overview() if lists_all else None,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
-    subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
+    subparsers = parser.add_subparsers(metavar="COMMAND", required=True, help="see below, and `palm COMMAND --help`")
     for subcommand in SUBCOMMANDS if lists_all else loaded:
-        subparser = subparsers.add_parser(subcommand, help=SUBCOMMANDS[subcommand], description=SUBCOMMANDS[subcommand])
+        subparser = subparsers.add_parser(subcommand, description=SUBCOMMANDS[subcommand])
         if subcommand in loaded:
             module = import_module(f"palm.cli.{subcommand}")
             module.add_arguments(subparser)

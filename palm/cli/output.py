@@ -7,13 +7,14 @@ import sys
 import time
 from collections.abc import Sequence
 
+from palm.cli.passwords import hide_passwords
 from palm.core.text.printable import one_line, printable, printable_lines
 from palm.errors import HandlerFailed
 
 
 def print_notice(subcommand: str, text: object) -> None:
-    """Print a line to stderr."""
-    print(f"palm {subcommand}: {one_line(text)}", file=sys.stderr, flush=True)
+    """Print a line to stderr, without any password that it quotes."""
+    print(f"palm {subcommand}: {hide_passwords(one_line(text))}", file=sys.stderr, flush=True)
 
 
 def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:

@@ -6,6 +6,7 @@ import argparse
 import re
 from typing import Any, NoReturn
 
+from palm.cli.passwords import hide_passwords
 from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
@@ -30,7 +31,7 @@ class CommandParser(argparse.ArgumentParser):
             message += "; if an argument begins with a dash, write -- before it"
         positionals = [str(action.metavar or action.dest) for action in self._actions if not action.option_strings]
         usage = f"usage: {' '.join([self.prog, '[options]', *positionals])}; see {self.prog} --help"
-        self.exit(self.usage_exit_code, f"{one_line(f'{self.prog}: {message} ({usage})')}\n")
+        self.exit(self.usage_exit_code, f"{one_line(f'{self.prog}: {hide_passwords(message)} ({usage})')}\n")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # argparse's own signature
         """Parse the arguments, and report unknown options in the subcommand's own parser.

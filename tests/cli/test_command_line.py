@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import subprocess
 import sys
+from contextlib import suppress
 from importlib.metadata import version
 from io import BytesIO, TextIOWrapper
 from pathlib import Path
 
 import pytest
 
-from palm.cli.main import main
+from palm import __version__
+from palm.cli.main import main, make_parser
+from palm.cli.subcommands import GROUPS, SUBCOMMANDS
 from palm.lab.shrink import Target
 from palm.lab.shrink.saving import write_found
 from palm.process.palm_command import command, environment
@@ -86,6 +90,51 @@ def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.Ca
         with pytest.raises(SystemExit):
             main([argument])
         assert capsys.readouterr().out == f"palm {version('palm-cluster')}\n"
+
+
+def test_package_has_its_version() -> None:
+    assert __version__ == version("palm-cluster")
+
+
+def test_help_lists_each_subcommand_once_in_its_group() -> None:
+    listed = re.findall(r"(?m)^(?:  )?(\w[\w ]*?)(?::$|  )", make_parser([]).format_help().partition("and exit\n\n")[2])
+    assert listed == [word for title, group in GROUPS.items() for word in (title, *group)]
+
+
+CONNECTION_STRINGS = [
+    "postgresql://shop:hunter2@127.0.0.1/shop",
+    "postgresql://shop:a@b/hunter2@127.0.0.1/shop",
+    "postgresql://:hunter2@127.0.0.1/shop",
+    f"postgresql://shop:hunter2{'0' * 300}@127.0.0.1/shop",
+    "postgresql://127.0.0.1/shop?password=hunter2&sslmode=require",
+    "dbname=shop password=hunter2",
+    "dbname=shop password = 'my hunter2'",
+]
+
+
+@pytest.mark.parametrize("subcommand", SUBCOMMANDS)
+def test_usage_errors_hide_passwords(subcommand: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The connection string is given as each positional argument, and as the value of each option."""
+    parser = make_parser([subcommand])
+    [subparsers] = parser._subparsers._group_actions
+    options = subparsers.choices[subcommand]._option_string_actions.keys() - {"-h", "--help"}
+    for before in [["--journal"], [subcommand], *([subcommand, word] for word in (*options, "a.b", "--jornal"))]:
+        for text in CONNECTION_STRINGS:
+            with suppress(SystemExit):
+                parser.parse_args([*before, text])
+            assert "hunter2" not in capsys.readouterr().err, (before, text)
+
+
+@pytest.mark.parametrize("arguments", ["run", "scenario check", "job a.b --in"])
+def test_error_for_a_missing_file_hides_its_password(arguments: str) -> None:
+    completed = palm(*arguments.split(), CONNECTION_STRINGS[0])
+    assert completed.returncode and b"hunter2" not in completed.stdout + completed.stderr
+
+
+@pytest.mark.parametrize("source", [".", "*.jpg"])
+def test_plain_job_on_many_files_asks_for_a_name(source: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["job", "a.b", "--in", source]) == 2
+    assert "add --name NAME" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
