@@ -19,7 +19,11 @@ function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_n
     table(columns, rows), showAll("named jobs", jobs, {total, command: "palm jobs"})];
 }
 
-const errorText = error => error.detail ?? error;  // GET /tasks gives objects, and the snapshot gives texts
+// GET /tasks gives objects, and the snapshot gives texts. The "attempt 1" at the end of an error counts the deliveries of
+// one try, and would contradict the task's own count.
+const errorText = error => (error.detail ?? error).replace(/, attempt \d+\)$/, ")");
+
+const countsTries = error => /\(\d+ (of \d+ )?tries[);]/.test(errorText(error ?? ""));
 
 const triesView = tries => tries.some(one => one.error) && h("details", h("summary.note", "Tries"), tries.map(one =>
   h("p.note", `${dateTime(one.at)} · ${one.instance.slice(0, 8)} · ${one.error ? errorText(one.error) : "done"}`)));
@@ -46,7 +50,8 @@ const taskButton = task => task.state === "failed" ? actionButton("Replay", "rep
 function taskTable(key, tasks, total = tasks.length, command = "") {
   const rows = visibleRows(key, tasks, TASK_ROWS).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
     h("td", taskLink(task.id), h("span.note", ` · ${task.name || arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
-      task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), task.is_blocked && h("span.note", " · waits for other tasks"),
+      task.attempts > 1 && !countsTries(task.error) && h("span.note", ` · attempt ${task.attempts}`),
+      task.is_blocked && h("span.note", " · waits for other tasks"),
       task.state === "running" && task.progress !== null && h("p.note", JSON.stringify(task.progress).slice(0, MAX_PROGRESS_LENGTH)),
       !task.is_cancelled && task.error && h("p.note.bad", errorText(task.error)), triesView(task.tries)),
     h("td.number.wide", dateTime(task.enqueued_at)),

@@ -310,6 +310,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         expect(tab.locator("#tasks .tasks tr", has_text="paid")).to_contain_text("shop.tasks.charge")
         tab.locator("#tasks .tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
         expect(tab.locator("#tasks")).to_contain_text("attempt 2", timeout=30_000)
+        expect(tab.locator("#tasks")).not_to_contain_text("attempt 1")
         tab.locator("#tasks tr", has_text="lonely").get_by_role("button", name="Cancel").click()
         expect(tab.locator("#tasks tr", has_text="lonely")).to_contain_text("cancelled", timeout=30_000)
         expect(tab.locator("#tasks")).to_contain_text("No running instance has the function letters.removed.")

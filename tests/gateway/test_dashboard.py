@@ -189,6 +189,14 @@ def test_expiring_messages_are_a_problem_until_they_stop() -> None:
         assert titles(dashboard.after(65)) == []
 
 
+def test_messages_to_a_misspelled_server_are_not_reported_as_overload() -> None:
+    with simulate(Steps, seed=1) as sim, Dashboard(sim) as dashboard:
+        with pytest.raises(palm.NoSuchServer):
+            sim.client().call("stpes.quick", b"", timeout=1)
+        assert titles(dashboard.after(15)) == [("warning", "There is no server named stpes (did you mean 'steps'?)")]
+        assert titles(dashboard.after(65)) == []
+
+
 def test_an_unhealthy_instance_is_shown_with_its_reason() -> None:
     instance = Instance(server="a", peer=Peer("1"), address="", functions=(), term=1)
     report = InstanceReport(1, unhealthy="health check ping_database raised ConnectionError")
