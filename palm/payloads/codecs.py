@@ -40,6 +40,7 @@ from palm.payloads.table_codec import is_table, table_codec
 from palm.payloads.values import BadPayload, Role, ValueCodec, nested_hints
 
 __all__ = [
+    "TEXT",
     "BadPayload",
     "CodecName",
     "JsonOrBytes",
@@ -51,6 +52,7 @@ __all__ = [
     "encode_value",
     "form_of",
     "form_of_value",
+    "has_binary_format",
     "is_iterator_hint",
     "is_json",
     "items_hint",
@@ -123,7 +125,10 @@ def _encoder_of_class(kind: Any) -> Callable[[Any], bytes]:
     if issubclass(kind, bytes):
         return _encode_bytes
     if kind is types.NoneType:
-        raise TypeError("None cannot be a payload; to send JSON null, use b'null'")
+        raise TypeError(
+            "None cannot be a payload: for a function without parameters, pass {} (enqueue needs no payload); "
+            "to send JSON null, use b'null'"
+        )
     if issubclass(kind, str) and not issubclass(kind, Enum):
         return str.encode
     if issubclass(kind, Message):
@@ -144,7 +149,12 @@ def is_json(hint: Any, codec_name: CodecName | None = None) -> bool:
     value = unwrap_hint(remove_from_union(resolve_alias(hint), types.NoneType))
     if value is None or value in _RAW_HINTS or _mentions_bytes(value) or value is str:
         return False
-    return not (is_array(value) or is_table(value) or isinstance(value, type) and issubclass(value, Message))
+    return not has_binary_format(value)
+
+
+def has_binary_format(hint: Any) -> bool:
+    """Whether the hint is an array, a table or a protobuf message, which cannot be a part of a JSON payload."""
+    return is_array(hint) or is_table(hint) or isinstance(hint, type) and issubclass(hint, Message)
 
 
 def allows_none(hint: Any) -> bool:

@@ -33,7 +33,9 @@ from palm.payloads.column_types import ColumnType
 LINGER_S = 5.0
 """How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
 
+_LOG = logging.getLogger("palm.client")
 _MAX_NAME_BYTES = 255
+_PLACEHOLDER = re.compile(r"\{\w*\}")
 _BINARY_SUFFIX = re.compile(
     r"\.(xls[xmb]?|ods|numbers|docx?|pdf|avro|orc|arrows?|feather|ipc|db|sqlite3?|duckdb|mdb|accdb|dbf|h5|hdf5|nc|np[yz]"
     r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
@@ -65,7 +67,13 @@ class FileSink:
         if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
-            raise BadRequest(f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet")
+            raise BadRequest(
+                f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet for one file, "
+                f"or a path such as 'out/{{id}}{suffix[0]}' for a file for each result"
+            )
+        if self._is_single_file and (placeholder := _PLACEHOLDER.search(target)):
+            _LOG.warning("%s is the name of one file: only {id} is replaced, and not %s", location.url, placeholder[0])
+        self._expects_text = options.format is None and format_of(stem) is None and self._format == "lines"
         for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format", "nulls", "quoting"):
             if getattr(options, option) or getattr(options, option) is False:
                 raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
@@ -89,6 +97,8 @@ class FileSink:
                         file.write(payload)
                 return
             lines = encode_lines(output, self._format)
+            if self._expects_text:
+                self._warn_if_binary(lines)
             if self._is_single_file:
                 with self._location.open_for_writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
                     file.write(lines)
@@ -98,6 +108,17 @@ class FileSink:
                 self._add_parquet_file(name, lambda: io.BytesIO(lines), output.types)
                 return
             self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
+
+    def _warn_if_binary(self, lines: bytes) -> None:
+        try:
+            lines.decode()
+        except UnicodeDecodeError:
+            self._expects_text = False
+            _LOG.warning(
+                "%s is one file with a line for each result, but the results are not text: "
+                "to get a file for each result, start a new job with a path such as 'out/{id}'",
+                self._location.url,
+            )
 
     def _add_parquet_file(self, name: str, part: Opener, types: ColumnType) -> None:
         """Write one of several files, with the schema that they share."""
@@ -187,7 +208,7 @@ class FileSink:
             with open_file() as file:
                 write(file)
         if self._csv.formula and not has_warned:
-            logging.getLogger("palm.client").warning(
+            _LOG.warning(
                 "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "
                 "spreadsheet=True",
                 self._location.url,

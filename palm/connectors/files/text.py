@@ -32,6 +32,9 @@ _NOT_TEXT = {
     b"\xd0\xcf\x11\xe0": "an Excel workbook: export it as CSV",
     b"PAR1\x15": "a Parquet file: pass format='parquet'",
 }
+_MEDIA_SIGNATURES = (b"\xff\xd8\xff", b"\x89PNG", b"GIF87a", b"GIF89a", b"II*\0", b"MM\0*", b"%PDF-")
+"""The first bytes of images and documents. They are not refused, so that a stray one does not stop a job on text."""
+_READ_WHOLE = "to send each file as one message, start a new job with --format whole, or format='whole' in Python"
 _UNDECODED = re.compile("[\udc00-\udcff]")
 BLANK = " \t\r\n\xa0\x1a"
 """The characters that a line may contain and still count as blank. Ctrl-Z is included because some Windows programs end
@@ -71,6 +74,9 @@ class TextFile:
         if encoding and not _is_same_encoding(self.encoding, encoding) and not head.startswith(_MARKS):
             self.warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
+        self._is_binary = head.startswith(_MEDIA_SIGNATURES) or "\0" in self.sample
+        if head.startswith(_MEDIA_SIGNATURES) and not _UNDECODED.search(self.sample):  # no line may fail and say so
+            self.warn(f"is not text, but is split into lines: {_READ_WHOLE}")
         self.is_sample_complete = len(head) < SAMPLE_BYTES
         self.line_number = 0
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
@@ -136,10 +142,10 @@ class TextFile:
     def encoding_problem(self, text: str) -> str:
         if (match := _UNDECODED.search(text)) is None:
             return ""
-        return (
-            f"byte 0x{ord(match[0]) & 0xFF:02x} is not valid {self.encoding.upper()}: "
-            "name the file's encoding, for example with encoding='cp1252'"
-        )
+        problem = f"byte 0x{ord(match[0]) & 0xFF:02x} is not valid {self.encoding.upper()}"
+        if self._is_binary:
+            return f"{problem}, and the file does not look like text: {_READ_WHOLE}"
+        return f"{problem}: name the file's encoding, for example with encoding='cp1252'"
 
 
 def _is_same_encoding(detected: str, requested: str) -> bool:

@@ -109,6 +109,8 @@ def runner_of(job: Job[Any]) -> JobRunner:
 def check_source(source: object, *, is_async: bool = False) -> None:
     """Raise TypeError unless `source` is an iterable of payloads. Strings and bytes are iterable, but are rejected."""
     kinds = (Iterable, AsyncIterable) if is_async else (Iterable,)
+    if hasattr(source, "read") and hasattr(source, "ack") and not isinstance(source, kinds):
+        raise TypeError(f"{source!r:.80} is the source of a named job: use client.run(name, source, route)")
     if isinstance(source, str | bytes | bytearray | memoryview) or not isinstance(source, kinds):
         remedy = (
             "use AsyncClient for an async iterable"
