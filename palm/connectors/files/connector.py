@@ -34,6 +34,36 @@ class Files(FileConnector):
     each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
     result. A file never appears partly written.
 
+    Args:
+        path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
+            compression.
+        format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
+            file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
+            whole unless it contains JSON Lines.
+        chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
+            files with an unknown suffix are split into lines instead of being read whole.
+        encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
+        skip_lines: The number of lines to ignore at the start of each text file.
+        delimiter: The character between CSV fields. By default it is detected in each file that is read.
+        quoting: Whether quote marks enclose CSV cells (True) or are text (False). By default they enclose cells, except
+            in a tab-separated file that is valid only without quoting.
+        nulls: The texts that mean a missing value in CSV files, such as `["NA"]`. In a string column, a quoted cell is
+            never missing. With `""` among them, a row that has only delimiters is read instead of being skipped.
+        columns: The column names for CSV files that have no header.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
+            unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
+            of the route's first function. Columns without a hint are strings.
+        decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
+            numbers that can be read in two ways, such as `1,250`.
+        date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
+            that can be read in two ways, or have an uncommon format. `"%s"` means Unix time.
+        spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
+            such as `=1+1`. A source removes these apostrophes.
+        storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
+
+    Raises:
+        BadRequest: An argument is invalid.
+
     Files that end in `.gz`, `.bz2`, `.xz`, `.zst`, `.lz4` or `.zip` are decompressed, unless you pass `format="whole"`.
     For a ZIP archive with several files, use `zip://*.csv::archive.zip`. Folders such as `country=DE` add their column
     to each row. Hidden files, S3 folder markers and Spark's `_SUCCESS` and `_temporary` are skipped.
@@ -82,36 +112,6 @@ class Files(FileConnector):
     text if its first values differ in type. If a new column appears, or an empty one gets its first value, PALM warns
     that the reader must merge the schemas. The first value of a `datetime` field decides whether its column has a time
     zone, and PALM may then rewrite the earlier files.
-
-    Args:
-        path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
-            compression.
-        format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
-            file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
-            whole unless it contains JSON Lines.
-        chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
-            files with an unknown suffix are split into lines instead of being read whole.
-        encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
-        skip_lines: The number of lines to ignore at the start of each text file.
-        delimiter: The character between CSV fields. By default it is detected in each file that is read.
-        quoting: Whether quote marks enclose CSV cells (True) or are text (False). By default they enclose cells, except
-            in a tab-separated file that is valid only without quoting.
-        nulls: The texts that mean a missing value in CSV files, such as `["NA"]`. In a string column, a quoted cell is
-            never missing. With `""` among them, a row that has only delimiters is read instead of being skipped.
-        columns: The column names for CSV files that have no header.
-        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
-            unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
-            of the route's first function. Columns without a hint are strings.
-        decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
-            numbers that can be read in two ways, such as `1,250`.
-        date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
-            that can be read in two ways, or have an uncommon format. `"%s"` means Unix time.
-        spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
-            such as `=1+1`. A source removes these apostrophes.
-        storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
-
-    Raises:
-        BadRequest: An argument is invalid.
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"

@@ -47,6 +47,21 @@ def middleware(method: F, /) -> F:
     definition, base classes first. A middleware method may be `async def` only if all functions of the server are async
     too.
 
+    Args:
+        method: The method to use as middleware. Clients cannot call this method.
+
+    Returns:
+        The method itself.
+
+    Raises:
+        palm.errors.BadRequest: `method` is not a function.
+
+    Example:
+        @palm.middleware
+        def transaction(self, call: palm.ServerCall):
+            with self.connection:
+                yield
+
     A `def` middleware works for all functions, but must not block around an `async def` one. Middleware runs under any
     other decorators, and depends on the kind of function as follows:
 
@@ -62,21 +77,6 @@ def middleware(method: F, /) -> F:
     A `ReduceServer`, `KeyedServer` or `WindowedServer` cannot have middleware, because each of its calls handles the
     values of many messages. Middleware does not run for hooks, built-in functions or store operations, or when a unit
     test calls a method directly.
-
-    Args:
-        method: The method to use as middleware. Clients cannot call this method.
-
-    Returns:
-        The method itself.
-
-    Raises:
-        palm.errors.BadRequest: `method` is not a function.
-
-    Example:
-        @palm.middleware
-        def transaction(self, call: palm.ServerCall):
-            with self.connection:
-                yield
     """
     if not inspect.isfunction(method):
         raise BadRequest(f"@palm.middleware needs a method, as in `def check(self, call)`, but got {method!r:.80}")

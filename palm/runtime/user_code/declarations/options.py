@@ -142,19 +142,6 @@ def function(
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
-    A function cannot have both `at_most_once` and `retries`, a generator cannot have `batch`, and an `async def`
-    function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
-    `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
-    a numpy array with one row per message.
-
-    With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
-    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. A nested call
-    in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and the child has
-    five more to clean up. With `cancellable=False`, it is never stopped while it waits for a call.
-
-    The first child may take any time to start. A later one is replaced after three times the slowest startup so far,
-    but at least 30 seconds.
-
     Args:
         given: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all
@@ -201,6 +188,19 @@ def function(
     Example:
         @palm.function(retries=3, retry_on=ConnectionError, timeout=2)
         def fetch(self, url: str) -> bytes: ...
+
+    A function cannot have both `at_most_once` and `retries`, a generator cannot have `batch`, and an `async def`
+    function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
+    `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
+    a numpy array with one row per message.
+
+    With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
+    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. A nested call
+    in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and the child has
+    five more to clean up. With `cancellable=False`, it is never stopped while it waits for a call.
+
+    The first child may take any time to start. A later one is replaced after three times the slowest startup so far,
+    but at least 30 seconds.
     """
 
     def decorate(decorated: F) -> F:
