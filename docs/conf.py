@@ -33,11 +33,11 @@ _linked_folders: set[Path] = set()
 
 
 def _add_contents(app: Any, name: str, source: list[str]) -> None:
-    """Build the sidebar from the README's tables of pages, with one group per heading."""
+    """Build the sidebar from the README's table of pages, with one group per row."""
     if name != root_doc:
         return
-    for caption, table in re.findall(r"^### (.+)\n\n((?:\|.*\n)+)", source[0], re.MULTILINE):
-        pages = re.findall(r"^\| \[[^\]]+\]\(([\w./-]+)\.md\)", table, re.MULTILINE)
+    for caption, links in re.findall(r"^\| (\w+) \| (\[.*)", source[0], re.MULTILINE):
+        pages = re.findall(r"\]\(([\w./-]+)\.md\)", links)
         if caption == "Internals":
             pages += ["protos/README"]
             pages += [f"docs/internals/{page.stem}" for page in sorted((ROOT / "docs/internals").glob("*.md"))]
