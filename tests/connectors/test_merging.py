@@ -1,4 +1,4 @@
-"""The final merge of a single output file: its quick paths change no value or type, and it reports its progress."""
+"""The quick paths of file sinks change no value or type, and the final merge of a single file reports its progress."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files import merge_progress, writers
+from palm.connectors.files import merge_progress, parquet_writer, writers
 from palm.connectors.files.csv_writer import CsvWriter, NewColumn
-from palm.connectors.files.parquet_writer import choose_schema, write_parquet
+from palm.connectors.files.parquet_writer import choose_schema, folder_tables, write_parquet, write_tables
+from palm.core.route import parse_route
+from palm.errors import ResultRejected
+from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.jobs import find_job
 from palm.named_jobs.row_values import decode_result, typed_column, typed_value
+from palm.payloads.column_types import FunctionColumns
 from palm.payloads.declared import StringForm
 from tests.support.examples import scaled
 from tests.support.rare_states import reach
@@ -64,6 +68,59 @@ def test_parquet_file_is_the_same_as_one_that_is_written_value_by_value(column):
             writers.write_file(file := io.BytesIO(), "parquet", parts, types=types, csv=CsvWriter())
             reach("a later row needs another schema")
     assert content_of(file) == content_of(expected)
+
+
+ODD_CELLS = [
+    "null", "[]", "{}", '{"b":1}', "-0", "-0.0", "1.50", "1E2", "5e-324", "1e-400", "-9223372036854775808",
+    '"-"', '"."', '"1."', '".5"', '"-0.00"', '"007"', '"0.1234567890123456789"', '"100000000000000000000"', '"\\u0000"',
+    '"\\ud83d\\ude00"', '"2024-01-02T24:00:00"', '"2024-01-02T23:59:60"', '"2024-01-02T03:04:05+25:00"',
+    '"2024-01-02T03:04:05+00:60"', '"9999-12-31T23:59:59-05:00"', '1,"a":2', '1,"b":2', 'null,"b":null',
+]  # fmt: skip
+
+
+@st.composite
+def folders(draw):
+    """Generate files, each with the type that the job has for its column by then, and its lines."""
+    kind = draw(st.sampled_from(list(CELLS)))
+    usual, others = st.sampled_from([*CELLS[kind][:2], "null"]), st.sampled_from(CELLS[kind])
+    cells = st.lists(usual | others | st.sampled_from(ODD_CELLS), min_size=1, max_size=2)
+    files = [[draw(usual | others)], *draw(st.lists(cells, min_size=1, max_size=2))]
+    types = st.sampled_from([{"a": kind}] * 4 + [{"a": None}, {"a": kind, "c": "int64"}, {"a": "json"}, None])
+    return [(draw(types), "".join(f'{{"a":{cell}}}\n' for cell in file).encode()) for file in files]
+
+
+def write_folder(files, has_hints) -> list:
+    """Return the schema and the bytes of each file, or the text of its rejection."""
+    schema, written = None, []
+    for types, lines in files:
+        hints = JobTypes(parse_route("server.function"), lambda _, types=types: FunctionColumns(result=types))
+        hints.fetch_result()
+        try:
+            schema, tables = folder_tables(schema, lines, types, hints if has_hints else None)
+        except ResultRejected as error:
+            written.append(str(error))
+        else:
+            write_tables(file := io.BytesIO(), tables[0].schema, tables)
+            written.append((schema.serialize().to_pybytes(), file.getvalue()))
+    return written
+
+
+@pytest.mark.reaches("parsed by pyarrow", "rejected")
+@settings(max_examples=scaled(800))
+@given(folders(), st.booleans())
+def test_parquet_folder_is_the_same_as_one_that_is_written_value_by_value(files, has_hints):
+    def watch(*arguments, parse=parquet_writer.parse_lines):
+        if (table := parse(*arguments)) is not None:
+            reach("parsed by pyarrow")
+        return table
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(parquet_writer, "parse_lines", lambda *_: None)
+        expected = write_folder(files, has_hints)
+        patch.setattr(parquet_writer, "parse_lines", watch)
+        assert write_folder(files, has_hints) == expected
+    if str in map(type, expected):
+        reach("rejected")
 
 
 def content_of(file) -> tuple:

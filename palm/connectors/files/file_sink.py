@@ -25,7 +25,7 @@ from palm.connectors.files.merge_progress import MergeProgress
 from palm.connectors.files.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.readers import format_of
-from palm.connectors.files.writers import Opener, encode_lines, typed_batches, write_file
+from palm.connectors.files.writers import Opener, encode_lines, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
@@ -105,7 +105,7 @@ class FileSink:
                 return
             name = self._name_for(f"{self._job.token}-{output.id}")
             if self._format == "parquet":
-                self._add_parquet_file(name, lambda: io.BytesIO(lines), output.types)
+                self._add_parquet_file(name, lines, output.types)
                 return
             self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
 
@@ -120,13 +120,13 @@ class FileSink:
                 self._location.url,
             )
 
-    def _add_parquet_file(self, name: str, part: Opener, types: ColumnType) -> None:
+    def _add_parquet_file(self, name: str, lines: bytes, types: ColumnType) -> None:
         """Write one of several files, with the schema that they share."""
         from palm.connectors.files.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
 
         pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
         files = WrittenFiles(self._location, pattern, self._scratch, types)
-        content = FolderSchema(self._job, self._location.url).encode(partial(typed_batches, [part], types), files)
+        content = FolderSchema(self._job, self._location.url).encode(lines, files)
         with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
             file.write(content)
 

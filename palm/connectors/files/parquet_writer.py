@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import io
 import logging
+import re
 import zlib
 from itertools import chain
-from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
+from typing import Any, BinaryIO, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
 from palm.connectors.files.arrow_columns import ColumnSurvey, completed, to_array, written_type
+from palm.connectors.files.arrow_lines import parse_lines
 from palm.connectors.files.csv_writer import Rows
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import read_parquet
+from palm.connectors.files.writers import batches_of_lines, typed_batches
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE
+from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE, JobTypes
 from palm.named_jobs.streams.tables import StateTable
 from palm.payloads.column_types import ColumnType
 
@@ -25,6 +28,8 @@ Batches = Iterable[tuple[Rows, ColumnType]]
 """Batches of JSON rows, each with its column types."""
 
 _ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 16, 16 << 20
+_DOUBTFUL_ZERO = re.compile(rb"-(?:0|(?<=[eE]-)\d{3,})\s*[,}]")
+"""Matches -0 and numbers that may be too small for a float, which pyarrow's parser reads differently from Python."""
 
 
 def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[str] = ()) -> Schema:
@@ -95,15 +100,16 @@ class FolderSchema:
         self._states = StateTable(job.id, PARQUET_SCHEMA_STAGE)
         self._key = (zlib.crc32(ascii(url).encode()), b"")
 
-    def encode(self, batches: Callable[[], Batches], files: WrittenFiles) -> bytes:
-        """Return the next file. Raises ResultRejected if the schema cannot hold a value unchanged."""
+    def encode(self, lines: bytes, files: WrittenFiles) -> bytes:
+        """Return the next file, given its JSON Lines. Raises ResultRejected if the schema cannot hold a value
+        unchanged.
+        """
         stored = self._load()
-        if stored is None:  # files may exist all the same, because release 0.4.0 chose a schema for each
-            schema = self._choose(chain(files.read_all(), batches()))
-        else:
-            schema = _extended(stored, self._choose(batches()))
+        # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
+        earlier = files.read_all() if stored is None else ()
+        schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
         written = _written_schema(schema)
-        write_parquet(content := io.BytesIO(), written, batches())
+        write_tables(content := io.BytesIO(), written, tables)
         if stored is None or _has_gained_zone(stored, schema):
             files.rewrite_all(written)
         elif changed := [field.name for field in written if field not in _written_schema(stored)]:
@@ -123,16 +129,40 @@ class FolderSchema:
             stored = self._states.load(tx, [self._key]).get(self._key)
         return pyarrow.ipc.read_schema(pyarrow.py_buffer(stored)) if stored else None
 
-    def _choose(self, batches: Batches) -> Schema:
-        """Return a schema for the rows, with all columns of the function's return hint."""
-        declared = self._job.types.declared_columns() if self._job.types else {}
-        # A field with the hint `dict` can have any keys, whichever the source's rows have had so far.
-        free: dict[str, ColumnType] = dict.fromkeys(self._job.types.dict_columns() if self._job.types else (), "json")
-        typed = ((rows, types | free if isinstance(types, dict) else types) for rows, types in batches)
-        schema = choose_schema(typed, is_final=False)
-        if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object
-            return schema
-        return _extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
+
+def folder_tables(
+    stored: Schema | None, lines: bytes, types: ColumnType, hints: JobTypes | None, earlier: Batches = ()
+) -> tuple[Schema, list[Any]]:
+    """Convert JSON Lines for a folder that has the schema `stored`. Returns the folder's new schema, which also holds
+    the rows `earlier`, and the tables to write. Raises ResultRejected if a value would change.
+    """
+    parts = [lambda: io.BytesIO(lines)]
+    if stored is not None and _is_settled(stored, hints) and not _DOUBTFUL_ZERO.search(lines):
+        tables = [parse_lines(batch, stored, types) for batch in batches_of_lines(parts)]
+        if all(table is not None for table in tables):  # so the rows add nothing to the schema
+            return stored, tables
+    schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
+    if stored is not None:
+        schema = _extended(stored, schema)
+    written = _written_schema(schema)
+    return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
+
+
+def _is_settled(schema: Schema, hints: JobTypes | None) -> bool:
+    """Whether no timestamp can still gain a zone, and the function's hints have nothing that the schema lacks."""
+    return bool(schema == _written_schema(schema) == _extended(schema, _schema_with_hints([], hints)))
+
+
+def _schema_with_hints(batches: Batches, hints: JobTypes | None) -> Schema:
+    """Return a schema for the rows, with all columns of the function's return hint."""
+    declared = hints.declared_columns() if hints else {}
+    # A field with the hint `dict` can have any keys, whichever the source's rows have had so far.
+    free: dict[str, ColumnType] = dict.fromkeys(hints.dict_columns() if hints else (), "json")
+    typed = ((rows, types | free if isinstance(types, dict) else types) for rows, types in batches)
+    schema = choose_schema(typed, is_final=False)
+    if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object
+        return schema
+    return _extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
 
 
 def _extended(schema: Schema, other: Schema) -> Schema:

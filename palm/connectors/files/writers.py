@@ -99,13 +99,13 @@ def write_file(
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
-    elif names := _column_names(csv, open_existing, islice(_batches_of_lines(parts), 1 if may_restart else None)):
+    elif names := _column_names(csv, open_existing, islice(batches_of_lines(parts), 1 if may_restart else None)):
         file.write(csv.format_header(names).encode())
         if open_existing is not None:
             with open_existing() as existing:
                 for rows in csv.read_back(existing):
                     file.write(csv.format_rows(names, rows).encode())
-        for batch in _batches_of_lines(parts):
+        for batch in batches_of_lines(parts):
             file.write(csv.format_lines(names, batch))
     elif may_restart:
         raise NewColumn
@@ -130,7 +130,7 @@ def _write_parquet(
     def tables() -> Iterator[Any]:
         for rows, existing_types in existing_batches():
             yield table_of(schema, rows, existing_types)
-        for number, lines in enumerate(_batches_of_lines(parts)):
+        for number, lines in enumerate(batches_of_lines(parts)):
             if (table := parse_lines(lines, schema, types)) is not None:
                 yield table
             elif may_restart and number >= _SAMPLE_BATCHES:
@@ -160,7 +160,7 @@ def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterabl
 
 def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
     """Yield the rows of parts in batches, each with its column types."""
-    for lines in _batches_of_lines(parts):
+    for lines in batches_of_lines(parts):
         yield _decode_rows(lines, types), types
 
 
@@ -174,7 +174,8 @@ def _decode_rows(lines: bytes, types: ColumnType) -> Any:
     return decode_result(array, StringForm.OTHER, [types])
 
 
-def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
+def batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
+    """Yield the text of parts in pieces that end with a line."""
     for part in parts:
         with part() as file:
             while lines := file.read(_BATCH_BYTES):
