@@ -110,9 +110,31 @@ def test_other_delimiters_in_a_comma_separated_file_are_text(path, other, count,
 @given(st.lists(st.text("x ,\t\xa0\ufeff\x1a\r\n", max_size=4), max_size=4), st.sampled_from(["a", "a,b", "a, b"]))
 def test_lines_without_quote_marks_are_split_as_by_the_csv_module(path, lines, header):
     path.write_bytes("\n".join([header, *lines]).encode())
-    with mock.patch.object(CsvRows, "_split_unquoted", return_value=[]):
+    with mock.patch.object(CsvRows, "_split_plainly", return_value=[]):
         expected = rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8")
     assert rows_of(path, delimiter=",", columns=header.split(","), encoding="utf-8") == expected
+
+
+QUOTED_CELLS = st.sampled_from(["x", "", '"x"', '""', '"x,y"', '"x\ty"', '" "']) | st.text('x,"\r\n ', max_size=4)
+
+
+@generated(200)
+@given(
+    st.lists(st.tuples(QUOTED_CELLS, QUOTED_CELLS), max_size=3),
+    st.sampled_from(",\t"),
+    st.sampled_from([None, True, False]),
+)
+def test_quoted_cells_are_split_as_by_the_csv_module(path, rows, delimiter, quoting):
+    def read_rows():
+        try:
+            return rows_of(path, delimiter=delimiter, columns=["a", "b"], quoting=quoting)
+        except ConnectorError as error:
+            return str(error)
+
+    path.write_bytes("".join(f"{delimiter.join(row)}\r\n" for row in rows).encode())
+    with mock.patch.object(CsvRows, "_split_plainly", return_value=[]):
+        expected = read_rows()
+    assert read_rows() == expected
 
 
 @generated(60)

@@ -125,7 +125,7 @@ class CsvRows:
         lines = [] if self._pending_lines else self._text.read_lines(count, size_bytes)
         line_numbers = self._text.last_line_numbers(len(lines))
         with suppress(ValueError):
-            if (columns := self._split_unquoted(lines)) and (payloads := self._convert_plainly(columns)):
+            if (columns := self._split_plainly(lines)) and (payloads := self._convert_plainly(columns)):
                 return Block(line_numbers, payloads)
         if rows := self._split_whole_lines(lines):
             return Block.of(self._convert(line_numbers, rows, lines))
@@ -293,18 +293,27 @@ class CsvRows:
                 )
         return names
 
-    def _split_unquoted(self, lines: list[str]) -> list[list[str]]:
-        """Return the cells of each column, or nothing unless every line is a row without quote marks that begins with
-        text. This takes half as long as the `csv` module.
+    def _split_plainly(self, lines: list[str]) -> list[list[str]]:
+        """Return the cells of each column, or nothing unless every line is a row that begins with text, and has quote
+        marks only around whole cells. This takes half as long as the `csv` module.
         """
         delimiter, width = self._delimiter, self._width
         text = "".join(lines)
-        if not width or self._is_padded or '"' in text or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
+        if not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
         text = text.replace("\r\n", "\n") if "\r" in text else text
-        cells = text.replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)  # each line ending becomes a cell
-        if cells.pop() or cells[width :: width + 1] != ["\n"] * len(lines) or "\r" in text:
+        pieces = text.split('"')
+        if "\r" in text or len(pieces) % 2 == 0 or len(pieces) > 1 and not self._quoting:
             return []
+        # Each line ending becomes a cell, and a single quote mark stands for each quoted text.
+        cells = '"'.join(pieces[::2]).replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)
+        if cells.pop() or cells[width :: width + 1] != ["\n"] * len(lines):
+            return []
+        if quoted := pieces[1::2]:
+            if cells.count('"') != len(quoted):
+                return []
+            next_quoted = iter(quoted).__next__
+            cells = [next_quoted() if cell == '"' else cell for cell in cells]
         columns = [cells[index :: width + 1] for index in range(width)]
         return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
 
