@@ -17,6 +17,7 @@ from palm.core.message import (
     Peer,
     Retry,
     Status,
+    count_stopped,
     select_outcomes,
 )
 from palm.core.server.dedup_tables import DedupTables, table_key
@@ -65,6 +66,7 @@ class Completion:
             accepted = self.free_capacity(event.invoke_id, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
+            failed -= failed and count_stopped(payloads)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             stored = failed and sum(isinstance(one, Failure) and one.retry is not None for one in payloads)
             self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet

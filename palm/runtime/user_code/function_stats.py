@@ -6,14 +6,14 @@ from __future__ import annotations
 
 from typing import Sequence
 
-from palm.core.message import Failure, FunctionCounts, Payload, Status
+from palm.core.message import STOPPED, Failure, FunctionCounts, Payload, Status
 from palm.core.text.printable import one_line
 from palm.errors import format_exception_line, location_in
 from palm.runtime.user_code.quantiles import Quantiles
 
 MS = 1_000_000
 
-_FAILURES = (Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE)
+_FAILURES = {Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE}
 
 
 class FunctionStats:
@@ -85,17 +85,15 @@ class FunctionStats:
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:
-            failures = payloads if Status.FAILED in statuses else ()
+            failures = () if _FAILURES.isdisjoint(statuses) else payloads
             stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in failures)
             retried = statuses.count(Status.BUSY) + stored  # these have run, and will run again
             count -= statuses.count(Status.CANCELLED) + retried
             self.total_latency_ns += latency_ns * retried
-            self.failed -= stored  # a task's retry has the status FAILED, which is counted below
-            for status in _FAILURES:
-                if failed := statuses.count(status):
-                    self.failed += failed
-                    if isinstance(failure := payloads[statuses.index(status)], Failure):
-                        self._error = failure, now
+            # A cancelled at-most-once message has the status UNKNOWN_FATE too, but no `Failure`.
+            if errors := [one for one in failures if isinstance(one, Failure) and one.kind != STOPPED]:
+                self.failed += len(errors) - stored
+                self._error = errors[0], now
         if count:
             self.count += count
             if latency_ns > self.max_latency_ns:
