@@ -27,6 +27,8 @@ class Origin(Struct, eq=False):
     """How long the function's own caller will still wait, if that limit is a timeout rather than a deadline."""
     watch: Callable[[], Stop | None] | None = None
     """For a blocking call, returns what the cancellation of the function's message means for the call."""
+    limit: Callable[[], Stop | None] | None = None
+    """Returns what a timeout means for the call by now. Unlike `watch`, it need not be polled often."""
     must_finish: Callable[[], bool] | None = None
     """Returns whether the call continues although its wait has been cancelled."""
     wake: Callable[[], None] | None = None
@@ -51,10 +53,11 @@ class Origin(Struct, eq=False):
 
     def poll(self, now: int) -> Stop | None:
         """Return what the waiting code must do now, if anything."""
-        stop = None if self.watch is None else self.watch()
-        if stop is Stop.CANCEL:
-            return stop
-        if (stop is None and not self.is_requested) or now < self.repeat_at:
+        stops = [check() for check in (self.watch, self.limit) if check is not None]
+        if Stop.CANCEL in stops:
+            self.before_cancelled = None  # the function has no time left
+            return Stop.CANCEL
+        if not (Stop.REQUEST in stops or self.is_requested) or now < self.repeat_at:
             return None
         self.repeat_at = now + REPEAT_REQUEST_NS
         return Stop.REQUEST

@@ -3,20 +3,26 @@
 `gather(self.acall(...))` makes its call in a task that only the function waits for, whereas the task in
 `await self.rates` may serve other messages too. asyncio has no public API for the difference, so this module reads the
 callbacks of futures, and counts the references to them. It treats anything that it does not recognize as shared, which
-at worst lets work finish.
+at worst lets work finish. Do not add forms: `palm.server.call_limits` stops the others after a timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable
 from contextvars import Context
 from types import CellType, GeneratorType, MethodType
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
+
+log = logging.getLogger("palm.server")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 TaskRef = weakref.ref[Any]
 """PALM refers to a task weakly, because a reference of its own would make the task look shared."""
@@ -26,6 +32,22 @@ _AWAIT_REFERENCES = 3
 
 _SUSPENDED_TYPES = {"coroutine", "generator", "async_generator", "async_generator_asend", "async_generator_athrow"}
 _SUSPENDED_TYPES |= {"FutureIter", "list_iterator"}
+
+
+def or_on_error(default: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Make a function that reads asyncio's private state return `default` if it raises."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
+            try:
+                return function(*args, **kwargs)
+            except Exception:  # another event loop or version of Python may have other internals
+                log.debug("cannot tell what an asyncio task is waiting for", exc_info=True)
+                return default  # type: ignore[no-any-return]  # a stand-in for the result
+
+        return guarded
+
+    return decorate
 
 
 def current_task() -> TaskRef | None:
@@ -75,6 +97,7 @@ def scopes_of(task: Any) -> set[Any]:
     return scopes
 
 
+@or_on_error(False)
 def is_handling(kind: type[BaseException], task: Any) -> bool:
     """Return whether a waiting task is in an `except` or `finally` block for such an exception, or a group with one."""
     errors = [value for value in gc.get_referents(*_suspended_in(task)) if issubclass(type(value), BaseException)]

@@ -1,7 +1,8 @@
 """Passes a message's cancellation on to the nested calls that its function is waiting for.
 
 By default, such a call gets a request to stop, which its own function may ignore. If the waiting function is
-`cancellable`, the call is cancelled. A call that starts after the cancellation is clean-up, and gets neither.
+`cancellable`, the call is cancelled. A call that starts after the cancellation is clean-up, and gets neither. For
+what happens later, see `palm.server.call_limits`.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from msgspec import Struct
 
 from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.functions import method_name_for
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
-from palm.server.awaited_tasks import TaskRef, current_task, is_running, task_in_thread, tasks_up_to
+from palm.server.awaited_tasks import TaskRef, current_task, is_running, or_on_error, task_in_thread, tasks_up_to
 from palm.server.task_groups import has_group, let_groups_finish
 
 log = logging.getLogger("palm.server")
@@ -34,7 +35,7 @@ _CALLING_MODULES = ("palm.runtime.user_code.runner", "palm.runtime.user_code.que
 class BlockingWait(Struct):
     """The `Origin.watch` of a blocking call. It is polled, because the function may run in a child process."""
 
-    server: object
+    cancellable: bool | None
     work: Work
     invocation: Cancellable
     index: int
@@ -48,11 +49,10 @@ class BlockingWait(Struct):
         is_cancelled = invocation.is_cancelled(index)
         if not (is_cancelled or invocation.is_requested(index)):
             return None
-        cancellable = cancellable_of(self.server, self.work)
-        if cancellable:
+        if self.cancellable:
             return Stop.CANCEL
         is_due_for_kill = is_cancelled and invocation.postpone_kill(index)
-        if cancellable is False:
+        if self.cancellable is False:
             return None
         if is_due_for_kill and self._is_overdue():
             # The process will be killed, so the wait must end in time for the function's `finally` blocks.
@@ -78,7 +78,8 @@ class BlockingWait(Struct):
 class StreamWait:
     """A coroutine's nested stream. The task that starts the stream can hand it to another task to read."""
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, work: Work, origin: Origin) -> None:
+        self._work = work
         self._origin = origin
         self._starter = self._reader = current_task()
         origin.on_read = self._note_reader
@@ -89,7 +90,7 @@ class StreamWait:
     def request_if_awaited(self, function: asyncio.Task[Any]) -> None:
         # In Python 3.11, `wait_for` reads each result in a task that then ends.
         is_reading = self._reader is not None and is_running(self._reader())
-        request_if_awaited(self._origin, self._reader if is_reading else self._starter, function)
+        request_if_awaited(self._work, self._origin, self._reader if is_reading else self._starter, function)
 
 
 def warn_of_interruption(work: Work) -> None:
@@ -101,20 +102,27 @@ def warn_of_interruption(work: Work) -> None:
     )
 
 
-def cancellable_of(server: object, work: Work) -> bool | None:
-    """Return the option `cancellable` of the function that handles this message."""
+def options_for(server: object, work: Work) -> Options:
+    """Return the options of the function that handles this message."""
     method: Any = getattr(server, method_name_for(work.batch.header), None)
-    return options_of(method).cancellable
+    return options_of(method)
 
 
-def request_if_awaited(origin: Origin, task: TaskRef | None, function: asyncio.Task[Any]) -> None:
-    """Ask a coroutine's call to stop, unless it is shared or in the background. `task` is None in a thread."""
-    task = task or task_in_thread(function.get_loop(), lambda context: context.get(ORIGIN) is origin)
-    if task is None or not (waiters := tasks_up_to(function, task)):
+@or_on_error(None)
+def request_if_awaited(work: Work, origin: Origin, task: TaskRef | None, function: asyncio.Task[Any]) -> None:
+    """Ask a coroutine's call to stop, unless it is shared or in the background."""
+    if not (waiters := waiters_of(origin, task, function)):
         return
     if with_groups := [waiter for waiter in waiters if has_group(waiter())]:
-        origin.before_cancelled = partial(let_groups_finish, with_groups[-1], task)
+        origin.before_cancelled = partial(let_groups_finish, with_groups[-1], waiters[0], work)
     origin.request_stop()
+
+
+@or_on_error(None)
+def waiters_of(origin: Origin | None, task: TaskRef | None, function: asyncio.Task[Any]) -> list[TaskRef] | None:
+    """Return the tasks through which a function waits for its call, if it does. `task` is None in a thread."""
+    task = task or task_in_thread(function.get_loop(), lambda context: context.get(ORIGIN) is origin)
+    return None if task is None else tasks_up_to(function, task)
 
 
 def _is_on_functions_thread() -> bool:

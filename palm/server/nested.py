@@ -19,25 +19,28 @@ from palm.errors import BadRequest, DeadlineExpired, JobCancelled, with_definite
 from palm.messaging.calls.caller import CALL_TIMEOUT_S
 from palm.messaging.core import ClientCore
 from palm.messaging.middleware import Headers
-from palm.messaging.origin import Origin
+from palm.messaging.origin import Origin, Stop
 from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
-from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.runtime.user_code.scope import complete
 from palm.server.awaited_tasks import current_task, is_handling
+from palm.server.call_limits import CallLimit
 from palm.server.cancellation import (
     ORIGIN,
     BlockingWait,
     StreamWait,
-    cancellable_of,
+    options_for,
     request_if_awaited,
+    waiters_of,
     warn_of_interruption,
 )
 from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
 from palm.wire.metadata import metadata_of
+
+_IS_UNWINDING = partial(is_handling, JobCancelled)
 
 
 class NestedCallOptions(TypedDict, total=False):
@@ -175,7 +178,7 @@ def _prepare_call(
     """Add what a call inherits from the message being processed to its `options`, and set its origin.
 
     If a coroutine function waits for the call, returns the function that ends the wait. Raises DeadlineExpired if the
-    user has set a deadline for the message, and it has passed.
+    user has set a deadline for the message, and it has passed, and JobCancelled if the function has no time left.
     """
     if (work := CURRENT.get()) is None:
         ORIGIN.set(None)
@@ -196,18 +199,25 @@ def _prepare_call(
         origin.must_finish = work.has_idled_out
     if invocation is None:
         return None
-    if invocation.is_cancelled(work.index) or invocation.is_requested(work.index):
-        if not (work.awaits or work.is_in_final_grace or cancellable_of(server, work)):
-            origin.watch = wait = BlockingWait(server, work, invocation, work.index, is_later=True)
+    function_options = options_for(server, work)
+    cancellable = function_options.cancellable
+    is_later = invocation.is_cancelled(work.index) or invocation.is_requested(work.index)
+    origin.limit = CallLimit(work, work.index, function_options, work.now(), is_later, on_interrupt is not None)
+    if origin.limit() is Stop.CANCEL:
+        text = f"{parse_route(route)[0]} was not called: the current message has timed out"
+        raise with_definite(JobCancelled(text), True)
+    if is_later:
+        if not (work.awaits or work.is_in_final_grace or cancellable):
+            origin.watch = wait = BlockingWait(cancellable, work, invocation, work.index, is_later=True)
             origin.must_finish = wait.must_finish
         return None
     if work.awaits and asyncio._get_running_loop() is not None:
         if on_interrupt is not None:
-            return work.begin_wait(StreamWait(origin).request_if_awaited, on_interrupt)
-        return work.begin_wait(partial(request_if_awaited, origin, current_task()))
-    origin.watch = BlockingWait(server, work, invocation, work.index, is_later=False)
-    if work.awaits and cancellable_of(server, work) is None:
-        return work.begin_wait(partial(request_if_awaited, origin, None))
+            return work.begin_wait(StreamWait(work, origin).request_if_awaited, on_interrupt)
+        return work.begin_wait(partial(request_if_awaited, work, origin, current_task()))
+    origin.watch = BlockingWait(cancellable, work, invocation, work.index, is_later=False)
+    if work.awaits and cancellable is None:
+        return work.begin_wait(partial(request_if_awaited, work, origin, None))
     return None
 
 
@@ -215,13 +225,14 @@ def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | N
     """Add a call to those of the current message, and return the function that takes the call's error, or None."""
     if (work := CURRENT.get()) is None:
         return lambda error: None
-    if work.nested_calls is None:
-        work.nested_calls = {}
-    calls = work.nested_calls.get(work.index) or work.nested_calls.setdefault(work.index, NestedCalls())
+    calls = work.calls_of(work.index)
     token, index = calls.begin(parse_route(route), nested(server).may_be_at_most_once), work.index
+    is_awaited = None if work.busy_checks is None else _watch_generators_call(work.busy_checks)
 
     def end(error: BaseException | None) -> None:
         calls.end(token, error)
+        if work.busy_checks is not None:
+            work.busy_checks.discard(is_awaited)
         if work.is_idle_cancelled and isinstance(error, asyncio.CancelledError):
             warn_of_interruption(work)
         _note_cancellation(work, index, error)
@@ -229,11 +240,19 @@ def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | N
     return end
 
 
+def _watch_generators_call(busy_checks: set[Callable[[Any], object]]) -> Callable[[Any], object]:
+    """Add the check that says whether an asynchronous generator is waiting for the current call, and return it."""
+    task = None if asyncio._get_running_loop() is None else current_task()
+    busy_checks.add(is_awaited := partial(waiters_of, ORIGIN.get(), task))
+    return is_awaited
+
+
 def _note_cancellation(work: Work, index: int, error: BaseException | None) -> None:
     """Treat a `JobCancelled` as a request that the function has seen: it may catch it, and return a partial result."""
     if isinstance(error, JobCancelled) and work.invocation is not None:
         work.invocation.mark_seen(index)
-        work.is_unwinding = partial(is_handling, JobCancelled)
+        if work.busy_checks is not None:
+            work.busy_checks.add(_IS_UNWINDING)
 
 
 async def _on_stream_error(work: Work, index: int, origin: Origin, error: BaseException) -> None:

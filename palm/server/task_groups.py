@@ -12,12 +12,17 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from palm.messaging.origin import CANCELLATION_POLL_S
-from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, scopes_of
+from palm.runtime.user_code.envelope import Work
+from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, or_on_error, scopes_of
+from palm.server.call_limits import FINISH_NS
 
 log = logging.getLogger("palm.server")
 
+MAX_IDLE_DELAY_NS = FINISH_NS
+"""The other tasks may need the delayed one, as when it holds a semaphore. They get as long as after a timeout."""
+
 MAX_DELAY_S = 60
-"""The other tasks may need the delayed one, as when it holds a semaphore. This is the default timeout of a call."""
+"""The limit while the function has a nested call in progress. This is the default timeout of a call."""
 
 _DELAYED: WeakKeyDictionary[Any, tuple[set[Any], asyncio.Lock]] = WeakKeyDictionary()
 """By the task with the outermost group: the tasks whose exception is delayed, and the lock that they take in turn."""
@@ -27,7 +32,7 @@ def has_group(task: Any) -> bool:
     return bool(_groups_of(task))
 
 
-async def let_groups_finish(outermost: TaskRef, task: TaskRef) -> None:
+async def let_groups_finish(outermost: TaskRef, task: TaskRef, work: Work) -> None:
     """Wait until the work under the task `outermost` has ended, except for that of the calling task.
 
     In a thread, this blocks instead, and `task` is the one that waits for the thread.
@@ -36,12 +41,13 @@ async def let_groups_finish(outermost: TaskRef, task: TaskRef) -> None:
     if parent is None or parent.done():
         return
     if is_on_loop:  # the groups of a task are visible only while it waits
-        await asyncio.create_task(_wait_for_turn(parent, asyncio.current_task()))
+        await asyncio.create_task(_wait_for_turn(parent, asyncio.current_task(), work))
     else:
-        asyncio.run_coroutine_threadsafe(_wait_for_turn(parent, task()), parent.get_loop()).result()
+        asyncio.run_coroutine_threadsafe(_wait_for_turn(parent, task(), work), parent.get_loop()).result()
 
 
-async def _wait_for_turn(parent: Any, task: Any) -> None:
+async def _wait_for_turn(parent: Any, task: Any, work: Work) -> None:
+    calls, idle_limit = work.calls_of(work.index), work.now() + MAX_IDLE_DELAY_NS
     delayed, turn = _DELAYED.setdefault(parent, (set(), asyncio.Lock()))
     delayed.add(task)
     try:
@@ -49,13 +55,17 @@ async def _wait_for_turn(parent: Any, task: Any) -> None:
             # The previous exception must reach its group first, or it would cancel this task's clean-up.
             await asyncio.sleep(CANCELLATION_POLL_S)
             while not _waits_only_for(parent, delayed):
+                if work.now() >= idle_limit and not calls.is_in_progress():
+                    raise TimeoutError
                 await asyncio.sleep(CANCELLATION_POLL_S)
     except TimeoutError:
-        log.warning("raising JobCancelled in a TaskGroup whose other tasks have not finished in %d s", MAX_DELAY_S)
+        calls.gave_up_at = calls.gave_up_at or work.now()  # a second exception would cancel this task's clean-up
+        log.warning("raising JobCancelled in a TaskGroup whose other tasks have not finished, so they are cancelled")
     finally:
         delayed.discard(task)
 
 
+@or_on_error(False)
 def _waits_only_for(task: Any, delayed: set[Any]) -> bool:
     if not is_running(task):
         return True

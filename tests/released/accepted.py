@@ -18,6 +18,7 @@ class Difference(NamedTuple):
 
 _CONTRACT = "tests/django/project/contract.py"
 _NESTED = "tests/sim/test_nested_cancellation.py"
+_REQUESTS = "tests/sim/test_stop_requests.py"
 
 FINISHES_WORK = Difference(
     "started work is finished",
@@ -50,6 +51,31 @@ TIMEOUT_IS_NO_DEADLINE = Difference(
     "a timeout acts like a cancellation",
     "Both releases refused or dropped the nested calls of a started function, including its clean-up, once its "
     "caller's timeout had passed.",
+)
+ABANDONED_CALLS_END = Difference(
+    "nested calls end 30 s after the caller's timeout",
+    "0.6.0 let a loop of nested calls hold its worker forever, and spread the outage of a server to its callers.",
+)
+EVERY_CALL_IS_TOLD = Difference(
+    "every nested call sees a timeout within ten seconds",
+    "0.6.0 never stopped a polling function that was awaited through `wait`, `as_completed` or `wait_for(gather())`.",
+)
+OWN_TIMEOUT_ENDS_WAIT = Difference(
+    "a plain function's timeout ends its wait for a nested call",
+    "0.4.0 and 0.6.0 kept it waiting, so that a slow server had the workers of its callers replaced as hung.",
+)
+WAITING_GENERATOR_CONTINUES = Difference(
+    "a generator that waits for a nested call is not idle",
+    "0.6.0 cancelled it after five seconds, between two of its effects.",
+    (
+        f"{_REQUESTS}::test_cancelling_an_idle_generator_spares_what_it_awaits",
+        f"{_REQUESTS}::test_cancelling_a_generator_between_two_calls_is_logged",
+    ),
+)
+IDLE_TASK_GROUP_ENDS = Difference(
+    "an idle `TaskGroup` gets its `JobCancelled` after 30 s",
+    "0.6.0 held the function's slot for a minute if the group's other tasks needed the semaphore of a stopped one.",
+    (f"{_REQUESTS}::test_task_group_that_needs_the_stopped_task_is_cancelled_after_a_minute",),
 )
 CHILD_CLEANS_UP = Difference(
     "a child process has five seconds to clean up",
@@ -112,6 +138,11 @@ ACCEPTED = (
     REDUCER_CAN_POLL,
     BATCH_SERVES_ALL,
     TIMEOUT_IS_NO_DEADLINE,
+    ABANDONED_CALLS_END,
+    EVERY_CALL_IS_TOLD,
+    OWN_TIMEOUT_ENDS_WAIT,
+    WAITING_GENERATOR_CONTINUES,
+    IDLE_TASK_GROUP_ENDS,
     CHILD_CLEANS_UP,
     IDLE_GENERATOR_ENDS,
     POISON_IS_DEAD_LETTERED,

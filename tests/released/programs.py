@@ -24,8 +24,12 @@ from palm.gateway.problems import status_of
 from palm.testing import simulate
 
 EFFECTS: list[str] = []
+RETURNS: list[float] = []
+"""The times at which the program's function returned."""
 HOLD = b"hold"
 """A payload that keeps a batch function busy, so that the next two messages share a batch."""
+LOOP_S = 55
+"""How long the step "loop" lasts if no call raises."""
 
 OPTIONS = {
     "threaded": {"concurrency": 4},
@@ -39,7 +43,7 @@ OPTIONS = {
 
 
 class Back:
-    """The functions that nested calls reach. Each takes two seconds."""
+    """The functions that nested calls reach. Most take two seconds."""
 
     def plain(self, label: str) -> str:
         time.sleep(2)
@@ -63,7 +67,18 @@ class Back:
 
     @palm.function(concurrency=8)
     def polling(self, label: str) -> str:
-        for _ in range(20):
+        return Back._poll(self, label, 2)
+
+    @palm.function(concurrency=8)
+    def polling_long(self, label: str) -> str:
+        return Back._poll(self, label, 15)
+
+    async def slow(self, label: str) -> str:
+        await asyncio.sleep(55)
+        return "whole"
+
+    def _poll(self, label, seconds):
+        for _ in range(10 * seconds):
             time.sleep(0.1)
             if self.message.cancelled:
                 EFFECTS.append(f"{label} stopped")
@@ -87,6 +102,8 @@ class Back:
 
 
 def route_to(callee):
+    if callee == "missing":
+        return "missing.plain"
     return ["leaf.echo", "back.polling"] if callee == "polling_later" else f"back.{callee}"
 
 
@@ -96,6 +113,10 @@ def blocking_step(server, step, callee, label):
 
     if step == "call":
         call()
+    elif step == "loop":
+        for _ in range(LOOP_S):
+            server.call("back.echo", label)
+            time.sleep(1)
     elif step == "stream":
         [line] = server.remote(Back.lines, server="back")(label)
         EFFECTS.append(f"{label} got {line}")
@@ -125,12 +146,34 @@ async def async_step(server, step, callee, label):
     async def call(label=label):
         EFFECTS.append(f"{label} got {await server.acall(route_to(callee), label, returns=str)}")
 
+    turn = asyncio.Semaphore(1)
+
+    async def call_in_turn(label):
+        async with turn:
+            await call(label)
+
     async def transfer():
         for effect in ("debit", "credit"):
             await server.acall("back.awaiting", f"{label}b {effect}")
 
     if step == "call":
         await call()
+    elif step == "loop":
+        for _ in range(LOOP_S):
+            await server.acall("back.echo", label)
+            await asyncio.sleep(1)
+    elif step == "gather in wait_for":
+        await asyncio.wait_for(asyncio.gather(call()), 100)
+    elif step == "wait":
+        [task], _ = await asyncio.wait([asyncio.create_task(call())])
+        task.result()
+    elif step == "as_completed":
+        for next_call in asyncio.as_completed([call()]):
+            await next_call
+    elif step == "group with semaphore":
+        async with asyncio.TaskGroup() as group:
+            for letter in "ab":
+                group.create_task(call_in_turn(f"{label}{letter}"))
     elif step == "stream":
         [line] = [line async for line in server.aremote(Back.lines, server="back")(label)]
         EFFECTS.append(f"{label} got {line}")
@@ -206,10 +249,16 @@ def function_of(program):
                 await async_step(*step)
 
     def plain(self, who):
-        return b"%d" % len(list(generator(self, who)))
+        try:
+            return b"%d" % len(list(generator(self, who)))
+        finally:
+            RETURNS.append(time.monotonic())
 
     async def awaiting(self, who):
-        return b"%d" % len([item async for item in async_generator(self, who)])
+        try:
+            return b"%d" % len([item async for item in async_generator(self, who)])
+        finally:
+            RETURNS.append(time.monotonic())
 
     def batch(self, callers):
         if callers == [HOLD]:
@@ -320,10 +369,14 @@ def run_calls(program):
         if partner is not None:
             outcomes["partner"] = await partner
             await holder
+        left_at = time.monotonic()
+        while program.get("is_timed") and not RETURNS:
+            await asyncio.sleep(1)
         count = -1
         while count != len(EFFECTS):
             count = len(EFFECTS)
             await asyncio.sleep(longest_silence_s)
+        return {"busy_s": round(RETURNS[0] - left_at)} if program.get("is_timed") else {}
 
     longest_silence_s = 10 if ["idle"] in [step[:1] for step in program["body"] + program["finally"]] else 4
     back = type("Back", (Back, getattr(palm, program["back_kind"])), {"__module__": __name__})
@@ -333,8 +386,7 @@ def run_calls(program):
         if callees & {"polling_deeper", "plain_deeper", "polling_later"}:
             sim.serve(type("Leaf", (Back, palm.RegisteredServer), {"__module__": __name__}), name="leaf")
         client, staying = sim.async_client(name="first"), sim.async_client(name="others", timeout=200)
-        sim.complete(main())
-        return {"effects": sorted(EFFECTS), "outcomes": outcomes}
+        return sim.complete(main()) | {"effects": sorted(EFFECTS), "outcomes": outcomes}
 
 
 class Splitter(palm.RegisteredServer):
@@ -416,4 +468,5 @@ if __name__ == "__main__":
     for line in sys.stdin:
         program = json.loads(line)
         EFFECTS.clear()
+        RETURNS.clear()
         print(json.dumps((run_job if "payloads" in program else run_calls)(program)), flush=True)

@@ -1,7 +1,8 @@
 """Generated programs have the same effects, results, errors, dead letters and HTTP statuses as on 0.4.0 and 0.5.0.
 
-The exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message
-of a failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
+The cancellations that 0.6.0 handled stay as they were, and a worker is free soon after its caller's timeout. The
+exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message of a
+failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from tests.released.trees import ROOT, tree_of
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
-OLDER, NEWER = "b3be1ae2", "c0e285a0"
+OLDER, NEWER, LATEST = "b3be1ae2", "c0e285a0", "22b156fa"
 SEEDS = range(20 if ALL else 1)
-CALL_PROGRAMS, JOB_PROGRAMS = (100, 40) if ALL else (2, 12)
+CALL_PROGRAMS, TIMED_PROGRAMS, JOB_PROGRAMS = (100, 20, 40) if ALL else (2, 1, 12)
 
 BLOCKING_FORMS = ["plain", "threaded", "retried", "child", "batch", "generator", "child generator"]
 ASYNC_FORMS = ["async", "async limited", "async batch", "async generator"]
@@ -77,6 +78,12 @@ RARE_CALLS = [
     BATCH | {"body": [["call", "polling"], ["poll", ""]], "has_partner": True},
     TRANSFER | {"form": "async", "body": [["group with sibling", "polling"]]},
 ]
+UNRECOGNIZED_STEPS = ["gather in wait_for", "wait", "as_completed", "shield", "group with semaphore"]
+TIMED = TRANSFER | {"leaving": "timeout", "is_timed": True}
+RARE_TIMED = [
+    TIMED | {"body": [["loop", ""]], "finally": [["call", "plain"]]},
+    TIMED | {"form": "async", "body": [["gather in wait_for", "polling_long"]]},
+]
 REDUCTION = {"kind": "ReduceServer", "form": "child", "checked_in": "work", "is_split": False, "at_most_once": False}
 RARE_JOBS = [REDUCTION | {"payloads": ["1", "2", "3", "4", "5", bad]} for bad in ("-2", "-1")]
 """These programs and `RARE_CALLS` show each accepted difference, so that even a short run reaches all of them."""
@@ -116,6 +123,24 @@ def generate_calls(rng: random.Random) -> dict:
         "has_others": has_others,
         "has_partner": has_partner,
         "has_middleware": kind not in FOLDING_KINDS and rng.random() < (0.6 if "batch" in form else 0.2),
+    }
+
+
+def generate_timed(rng: random.Random) -> dict:
+    """Generate a function whose caller times out during its first step, which would take long."""
+    form = rng.choice(["plain", "threaded", "batch", "async", "async", "async", "async limited", "async batch"])
+    ways = [*AWAITED_STEPS, *UNRECOGNIZED_STEPS] if form.startswith("async") else ["call", "pool"]
+
+    def long_step() -> list[str]:
+        return [rng.choice([*ways, "loop"]), rng.choice(["polling_long", "polling_long", "slow", "missing"])]
+
+    return TIMED | {
+        "kind": rng.choice(["RegisteredServer", "RegisteredServer", "ButterflyServer"]),
+        "form": form,
+        "cancellable": rng.choice([None, None, None, True]),
+        "body": [long_step(), ["call", "plain"]],
+        "finally": rng.choice([[], [["call", "plain"]], [["loop", ""]], [["call", "missing"]]]),
+        "has_middleware": rng.random() < 0.2,
     }
 
 
@@ -160,7 +185,7 @@ def reference_for(program: dict) -> tuple[dict, Difference] | None:
         reference, difference = program | {"has_middleware": False}, accepted.POLLING_STOPS
     if program["has_partner"]:
         return reference | {"leaving": "stay"}, accepted.BATCH_SERVES_ALL
-    if program["leaving"] == "timeout":
+    if program["leaving"] == "timeout":  # these programs are short; `judge_timed` compares timeouts with timeouts
         return reference | {"leaving": "cancel"}, accepted.TIMEOUT_IS_NO_DEADLINE
     has_poll = any(step == "poll" for step, _ in program["body"] + program["finally"])
     if (program["kind"], program["form"]) == ("ReduceServer", "plain") and has_poll:
@@ -245,6 +270,25 @@ def finished(effects: set[str]) -> set[str]:
     return {effect for effect in effects if not effect.endswith("stopped")}
 
 
+def judge_timed(program: dict, old: dict, new: dict, now: dict) -> str:
+    """Return what is wrong with a function's behaviour after its caller's timeout, or "" if nothing is."""
+    if now["outcomes"] != old["outcomes"]:
+        return "the caller's outcome differs"
+    extra_s = now["busy_s"] - max(old["busy_s"], new["busy_s"])
+    if extra_s > 32 + 11 * bool(program["finally"]):
+        return "the worker is busy for too long"
+    if extra_s >= 29:
+        reach(accepted.ABANDONED_CALLS_END.name)
+    before, since, effects = (set(release["effects"]) for release in (old, new, now))
+    if not (before & since) - finished(before) <= effects:
+        return "a function that polls has not stopped"
+    if effects - finished(effects) and program["body"][0][0] in UNRECOGNIZED_STEPS:
+        reach(accepted.EVERY_CALL_IS_TOLD.name)
+    if program["finally"] == [["call", "plain"]] and "first finally0 got whole" not in effects:
+        return "the clean-up is missing"
+    return "" if finished(before & since) <= effects else "work that both releases finished is missing"
+
+
 def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | None:
     # Without type hints, which a child process cannot have, the function also raises for "text".
     raising = {"-1", "text"} if program["form"] == "child" else {"-1"}
@@ -272,6 +316,35 @@ def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | No
 def test_functions_whose_callers_leave_behave_as_released(seed: int, run_folder: Path) -> None:
     rng = random.Random(seed)
     compare(RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)], run_folder, judge_calls)
+
+
+@pytest.mark.reaches(accepted.ABANDONED_CALLS_END.name, accepted.EVERY_CALL_IS_TOLD.name)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_worker_is_free_soon_after_its_callers_timeout(seed: int, run_folder: Path) -> None:
+    rng = random.Random(seed)
+    programs = RARE_TIMED + [generate_timed(rng) for _ in range(TIMED_PROGRAMS)]
+    runs = [run(tree, programs) for tree in (tree_of(OLDER, run_folder), tree_of(NEWER, run_folder), ROOT)]
+    failures = [
+        f"{problem}: {json.dumps(program)}\n  0.4.0: {old}\n  0.5.0: {new}\n  now:   {now}"
+        for program, old, new, now in zip(programs, *runs, strict=True)
+        if (problem := judge_timed(program, old, new, now))
+    ]
+    assert not failures, f"{len(failures)} of {len(programs)} programs differ:\n" + "\n".join(failures)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", SEEDS)
+def test_short_functions_behave_as_in_the_latest_release(seed: int, run_folder: Path) -> None:
+    rng = random.Random(seed)
+    programs = RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)]
+    for program, latest, now in zip(
+        programs, run(tree_of(LATEST, run_folder), programs), run(ROOT, programs), strict=True
+    ):
+        if program["form"] == "async generator":  # see `accepted.WAITING_GENERATOR_CONTINUES`
+            assert now["outcomes"] == latest["outcomes"], json.dumps(program)
+            assert finished(set(latest["effects"])) <= set(now["effects"]), json.dumps(program)
+        else:
+            assert now == latest, json.dumps(program)
 
 
 @pytest.mark.long

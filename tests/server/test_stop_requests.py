@@ -94,6 +94,8 @@ class Front(palm.RegisteredServer):
             await asyncio.gather(call)
         elif how == "wait_for":
             await asyncio.wait_for(call, 30)
+        elif how == "gather in wait_for":
+            await asyncio.wait_for(asyncio.gather(call), 30)
         elif how == "group":
             async with asyncio.TaskGroup() as group:
                 group.create_task(call)
@@ -173,11 +175,12 @@ class Front(palm.RegisteredServer):
     async def idles_in(self, how: str) -> AsyncIterator[str]:
         try:
             if how == "task":
-                await asyncio.create_task(self._note(self.acall("back.sleeps", 7, returns=str)))
+                self.kept = asyncio.create_task(self._note(self.acall("back.sleeps", 7, returns=str)))
+                await self.kept
             else:
                 self.kept = asyncio.create_task(self.acall("back.sleeps", 7))
                 await asyncio.sleep(0.1)
-                await self.acall("back.notes", "whole")
+                await asyncio.wait_for(asyncio.gather(self.acall("back.notes", "whole")), 30)
             yield "item"
         finally:
             EVENTS.append("closed")
@@ -240,7 +243,9 @@ def test_result_is_delivered_if_the_function_never_looks(route: str, caplog) -> 
     assert leave("calls", route, then_s=3) == ["whole"] and "cancelled" not in caplog.text
 
 
-@pytest.mark.parametrize("how", ["gather", "wait_for", "group", "to_thread", "task", "kept gather", "gather of a task"])
+@pytest.mark.parametrize(
+    "how", ["gather", "wait_for", "group", "to_thread", "task", "kept gather", "gather of a task", "gather in wait_for"]
+)
 def test_request_reaches_only_calls_that_nobody_else_can_wait_for(how: str) -> None:
     is_private = how in ("gather", "wait_for", "group", "to_thread", "gather of a task")
     assert leave("waits", how, then_s=3) == ["JobCancelled" if is_private else "whole"]
@@ -252,9 +257,9 @@ def test_stopped_call_lets_the_rest_of_its_task_group_finish(how: str) -> None:
 
 
 @pytest.mark.long
-def test_task_group_that_needs_the_stopped_task_is_cancelled_after_a_minute(caplog) -> None:
-    assert leave("groups", "lock", then_s=61)[:2] == ["debit", "clean-up"] and EVENTS[-1] == "JobCancelled"
-    assert "have not finished in 60 s" in caplog.text
+def test_task_group_that_needs_the_stopped_task_is_cancelled_after_30_s(caplog) -> None:
+    assert leave("groups", "lock", then_s=31)[:2] == ["debit", "clean-up"] and EVENTS[-1] == "JobCancelled"
+    assert "other tasks have not finished" in caplog.text
 
 
 @pytest.mark.parametrize(("route", "outcome"), [("back.sleeps", "whole"), ("back.polls", "JobCancelled")])

@@ -28,6 +28,9 @@ CLEANUP_NS = 5_000_000_000
 a request to a database or another server.
 """
 
+IDLE_POLL_NS = 100_000_000
+"""How often a cancelled asynchronous generator is checked for being idle."""
+
 
 class Cancellable(Protocol):
     """The part of `Invocation` that a running function uses to check for cancellation, and to report progress."""
@@ -85,8 +88,12 @@ class Work(Struct):
     idle_timer: Any = None
     """The asyncio timer that cancels such a generator."""
     is_idle_cancelled: bool = False
-    is_unwinding: Callable[[Any], bool] | None = None
-    """Set once a nested call has been stopped. Returns whether this asyncio task is still handling that exception."""
+    busy_checks: set[Callable[[Any], object]] | None = None
+    """Functions that say whether such a generator's asyncio task is waiting for a nested call, or is handling the
+    exception of one that was stopped.
+    """
+    returned_index: int = -1
+    """The index of the last message whose function has returned."""
     later_calls_end_at: int | None = None
     """In a child process, the time (ns) at which the function stops waiting for calls made after its cancellation."""
     is_in_final_grace: bool = False
@@ -103,6 +110,15 @@ class Work(Struct):
 
     def is_cancelled(self) -> bool:
         return self.invocation is not None and self.invocation.is_cancelled(self.index)
+
+    def is_running(self, index: int) -> bool:
+        """Whether this message's function was called in this process, and has not returned."""
+        return self.first_called_at != 0 and index == self.index != self.returned_index
+
+    def calls_of(self, index: int) -> NestedCalls:
+        if self.nested_calls is None:
+            self.nested_calls = {}
+        return self.nested_calls.get(index) or self.nested_calls.setdefault(index, NestedCalls())
 
     def narrow_batch(self, works: Sequence[Work]) -> None:
         """Keep only these messages in a batch call. The object stays the same, because cancellations are sent to it."""
@@ -168,18 +184,20 @@ class Work(Struct):
         for wait in waits if cancellable is None else ():
             wait.on_request(task)
         if is_idle_generator:
-            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, self._cancel_idle, task)
+            self._cancel_when_idle(task, CLEANUP_NS)
         return False
 
     def has_idled_out(self) -> bool:
         return self.is_idle_cancelled
 
-    def _cancel_idle(self, task: Any) -> None:
-        """Cancel a generator that is still waiting for its next item, but not a task or call that it is awaiting."""
+    def _cancel_when_idle(self, task: Any, left_ns: int) -> None:
+        """Cancel a generator once it has been idle for `left_ns` in total, but not a task that it is awaiting."""
         if task.cancelling():
             return
-        if self.is_unwinding is not None and self.is_unwinding(task):  # it is cleaning up, and not waiting for an item
-            self.idle_timer = task.get_loop().call_later(CLEANUP_NS / 1e9, self._cancel_idle, task)
+        is_busy = any(check(task) for check in list(self.busy_checks or ()))
+        if is_busy or left_ns > 0:
+            left_ns -= 0 if is_busy else IDLE_POLL_NS
+            self.idle_timer = task.get_loop().call_later(IDLE_POLL_NS / 1e9, self._cancel_when_idle, task, left_ns)
             return
         self.is_idle_cancelled = True
         awaited = task._fut_waiter

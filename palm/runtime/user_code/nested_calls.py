@@ -13,10 +13,15 @@ class NestedCalls:
     """The calls that a function has made for one message. Any thread may add to them."""
 
     def __init__(self) -> None:
+        self.gave_up_at: int | None = None
+        """The time (ns) at which a call first raised because of a timeout. Later calls are clean-up."""
         self._pending: dict[object, Route] = {}
         self._ran: set[Stage] = set()
         self._has_deeper_run = False
         self._is_at_most_once: Callable[[Stage], bool] = lambda stage: False
+
+    def is_in_progress(self) -> bool:
+        return bool(self._pending)
 
     def begin(self, route: Route, is_at_most_once: Callable[[Stage], bool]) -> object:
         """Record a call, and return the token for `end`. `is_at_most_once` is used later, because the options of a

@@ -172,9 +172,9 @@ def function(
             the cluster's operators may always call the function. This option has no effect unless secure mode is on.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
             gets an equal share of the limit, and spaces its calls evenly.
-        cancellable: What happens to nested calls when the caller leaves. By default they run to their end, but those
-            that the function is waiting for see `self.message.cancelled`. With True, they are cancelled, and the
-            function is interrupted while it waits for one. With False, they are not told.
+        cancellable: What happens to nested calls when the caller leaves. By default they see `self.message.cancelled`,
+            and have until 30 s after the caller's timeout to finish. With True, they are cancelled, and the function
+            is interrupted while it waits for one. With False, they are not told, and have only their own timeouts.
         finish: For a function of a `MapReduceServer`, a plain function that takes a key and its final value, and
             returns the result that replaces their pair, or None to drop the key. It runs on the workers for every key.
             The result is encoded by its return hint, or else by its own type, whatever `codec` is.
@@ -193,6 +193,19 @@ def function(
     function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
+
+    By default, a cancellation at once reaches the nested calls that the function is waiting for in these ways:
+    directly, in `await gather(...)`, `wait_for`, `to_thread` or a `TaskGroup`, or in a task that only its local
+    variables hold and that it awaits directly or with `gather` or `wait_for`. All other calls that were in progress
+    see it ten seconds after the caller's timeout. That includes `wait_for(gather(...))`, a `gather` kept in a variable,
+    `wait`, `as_completed`, `shield`, shared tasks and other threads. Calls that start later never see it. Before a
+    `TaskGroup` gets `JobCancelled`, its other tasks have 30 s to finish, or 60 s while a nested call is in progress.
+
+    The limits of 10 and 30 s count from the timeout of a call, even if it was cancelled earlier, and from the latest
+    one in a batch. They end when the function returns, and do not apply to jobs, streams, tasks or store operations.
+
+    An asynchronous generator whose caller has left is cancelled once it has been idle for five seconds in total, or at
+    once if it is `cancellable`. It is not idle while it waits for a nested call in one of the ways above.
 
     With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
     within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. A nested call

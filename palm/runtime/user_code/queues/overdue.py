@@ -22,6 +22,10 @@ CANCELLATION_NS = 1_000_000_000
 """How long a cancelled coroutine may take to clean up before it is assumed to be blocking other calls."""
 
 
+def grace_period_ns(timeout_ns: int) -> int:
+    return min(max(timeout_ns, MIN_GRACE_NS), MAX_GRACE_NS)
+
+
 class OverdueCalls:
     """Tracks the calls of one function that are still running after their timeout.
 
@@ -36,7 +40,7 @@ class OverdueCalls:
         self._context = context
         self._name = name
         self._timeout_ns = timeout_ns
-        self._grace_ns = min(max(timeout_ns, MIN_GRACE_NS), MAX_GRACE_NS)
+        self._grace_ns = grace_period_ns(timeout_ns)
         self._blocked = blocked
         self._slots = slots
         self._delay_ns = delay_ns
