@@ -59,7 +59,6 @@ def test_every_public_class_and_its_values_load(released: str) -> None:  # noqa:
     assert sum(arguments is not None for _, _, arguments, _ in samples) > 40
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[-1:])
 def test_previous_release_loads_current_values(released: str) -> None:  # noqa: F811  # a fixture
     """During a deploy, a new server may return such a value to an old client."""
