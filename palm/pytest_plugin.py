@@ -35,6 +35,9 @@ SHRINK_S = 60
 FOUND = "found"
 MAX_WARNINGS_SHOWN = 10
 
+OUTPUT_PATHS: set[str] = set()
+"""Where pytest's output and errors go. Other processes may write there too, as with `pytest -n 2 >out.txt 2>&1`."""
+
 _EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
 _FAILED = pytest.StashKey[bool]()
 
@@ -59,6 +62,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         help=f"time limit for shrinking a broken scenario (default: {SHRINK_S}; 0 switches shrinking off)",
     )
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
+
+
+def pytest_configure() -> None:
+    # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
+    OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.users_project import command
+from tests.support.users_project import PYTEST_VARIABLES, ROOT, command
 
 PROJECT = """
 import os
@@ -207,3 +210,35 @@ def test_coverage_includes_the_lines_after_a_function_has_blocked(tmp_path: Path
     (tmp_path / "test_nap.py").write_text(SLEEPER)
     output = command(tmp_path, "pytest -p pytest_cov --cov=test_nap").stdout
     assert re.search(r"test_nap.py +\d+ +0 +100%", output), output
+
+
+SHARES_ITS_OUTPUT = """
+import posix
+
+from palm import RegisteredServer
+from palm.testing import explore
+
+
+class Echo(RegisteredServer):
+    def echo(self, text: str) -> str:
+        descriptor = posix.open("out.txt", posix.O_WRONLY | posix.O_APPEND)  # unseen, like another process
+        posix.write(descriptor, b".")
+        posix.close(descriptor)
+        return text
+
+
+@explore(budget_s=0.01)
+def test_echo(sim):
+    sim.serve(Echo, name="echo")
+    sim.client().call("echo.echo", "a")
+"""
+
+
+@pytest.mark.parametrize(("redirection", "options"), [(">>out.txt", ""), ("2>>out.txt", "-s")])
+def test_no_server_is_blamed_for_a_write_to_the_output_of_pytest(tmp_path: Path, redirection: str, options: str):
+    (tmp_path / "test_echo.py").write_text(SHARES_ITS_OUTPUT)
+    line = f'"$0" -m pytest {options} {redirection}'
+    environment = os.environ | PYTEST_VARIABLES | {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(["sh", "-c", line, sys.executable], cwd=tmp_path, env=environment, stdout=subprocess.PIPE)
+    output = done.stdout.decode() + (tmp_path / "out.txt").read_text()
+    assert "1 passed" in output and "wrote to" not in output, output

@@ -205,10 +205,15 @@ class RealIO:
                     changes.append((f"opened a real connection to {peer}, from C: {_ADVICE}", True))
                 elif stat.S_ISREG(status.st_mode) and status.st_nlink:
                     link = f"/proc/self/fd/{descriptor}"
-                    if posix.lstat(link).st_mode & stat.S_IWUSR and not _IGNORED.search(path := posix.readlink(link)):
+                    if posix.lstat(link).st_mode & stat.S_IWUSR and not _is_ignored(path := posix.readlink(link)):
                         self._files[descriptor] = path, (-1, -1)
         self._poller.poll(0)
         return changes
+
+
+def _is_ignored(path: str) -> bool:
+    """Whether a file matches `_IGNORED` or holds pytest's output. The plugin is loaded only under pytest."""
+    return bool(_IGNORED.search(path)) or path in getattr(sys.modules.get("palm.pytest_plugin"), "OUTPUT_PATHS", ())
 
 
 @cache
