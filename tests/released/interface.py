@@ -45,10 +45,10 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, list[
 def documented_names() -> Iterator[str]:
     """Yield each entry of the API reference, with its signature if the page shows one, and its class's attributes."""
     module = ""
-    for entry in re.split(r"(?m)^#{2,4} ", REFERENCE.read_text())[1:]:
-        heading, _, body = entry.partition("\n\n")
-        if heading.startswith("`"):
-            module = heading.strip("`")
+    for entry in re.split(r"(?m)^(?=#{2,4} )", REFERENCE.read_text())[1:]:
+        level, heading, body = re.split(r" |\n\n", entry, maxsplit=2)
+        if level == "##":
+            module = "palm.testing" if heading == "Testing" else "palm"
             continue
         path = f"{module}.{heading}"
         value = resolve(path)

@@ -7,7 +7,7 @@ import inspect
 import palm
 from palm.cli.main import make_parser
 from palm.cli.subcommands import SUBCOMMANDS
-from tests.released.interface import LISTING, commands, resolve
+from tests.released.interface import LISTING, commands, documented_names, resolve
 
 LINES = LISTING.read_text().splitlines()
 NAMES = [line for line in LINES if not line.startswith("$")]
@@ -54,6 +54,12 @@ def test_released_names_still_exist() -> None:
     for line in plain:
         resolve(line)  # raises AttributeError or ImportError
     assert len(plain) > 100
+
+
+def test_names_of_the_next_release_can_be_recorded() -> None:
+    """Only a release runs this code, so a new layout of the API reference could break it unnoticed."""
+    paths = {line.partition("(")[0] for line in documented_names()}
+    assert {"palm.Client.call", "palm.testing.explore", "palm.Outcome.error"} <= paths
 
 
 def test_released_command_options_still_exist() -> None:
