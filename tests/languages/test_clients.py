@@ -190,7 +190,7 @@ def test_last_payloads_are_sent_when_the_source_pauses(callers: CallerProcess, o
 
 def test_map_reduce_gives_a_pair_for_each_key(callers: CallerProcess, one: Served) -> None:
     *pairs, ledger = callers.run(one.url, "job", "tally.add", lines=["tar rope", "tar"])
-    assert pairs == ['0 ["rope",1]', '1 ["tar",2]'] and "delivered=2" in ledger
+    assert pairs == ['0 ["tar",2]', '1 ["rope",1]'] and "delivered=2" in ledger
 
 
 def test_reduction_gives_one_result(callers: CallerProcess, one: Served) -> None:

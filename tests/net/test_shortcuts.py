@@ -106,9 +106,9 @@ def executions(client: palm.Client, function: Function) -> list[tuple]:
     return sorted(each, key=lambda one: one[1]) if function.thread == "palm-work-" else each
 
 
-def check_job(client: palm.Client, function: Function, rng: random.Random) -> None:
-    payloads = generate_payloads(rng, rng.choice([1, 20, 100]))
-    job = client.job(payloads, f"work.{function.name}", ordered=True, window=rng.choice([3, 1024]))
+def check_job(client: palm.Client, function: Function, rng: random.Random, count: int, window: int) -> None:
+    payloads = generate_payloads(rng, count)
+    job = client.job(payloads, f"work.{function.name}", ordered=True, window=window)
     endings = [one.error.kind if one.error else one.results for one in client.submit(job).outcomes()]
     assert endings == list(map(expected_ending, payloads))
     assert executions(client, function) == [(one.decode(), n, function.thread) for n, one in enumerate(payloads)]
@@ -174,10 +174,12 @@ def test_shortcuts_change_only_when_functions_run(seed: int, tmp_path: Path, mon
                 inputs = random.Random(seed)
                 for function in functions:
                     print(function)
-                    check_job(client, function, inputs)
+                    check_job(client, function, inputs, inputs.choice([1, 20, 100]), inputs.choice([3, 1024]))
                     check_calls(client, function, inputs)
                     if function.thread == "main" and function.form != "batch":
                         check_cancellation(client, function, inputs, held)
+                # Outcomes are held only if several coroutines start together, which the random jobs may not cause.
+                check_job(client, next(one for one in functions if one.form == "async"), inputs, 100, 1024)
                 check_reduction(client, inputs)
             used = shortcuts.USED + Counter(client.call("work.switch", [], returns=dict))
             used += Counter(ask_reducer(client, "switch", []))

@@ -23,6 +23,8 @@ from tests.support.examples import seeds
 from tests.tasks.mail import Mail
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
+FILES = [file for file in sorted(SCENARIOS.glob("*/*.yaml")) if file.parent.name != "found"]
+"""Failed tests write their scenarios to `found`."""
 ENTRY_POINTS = [
     (ClientFastPath, "handle"),
     (ClientFastPath, "start_call"),
@@ -130,7 +132,12 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 
 @pytest.mark.parametrize("seed", seeds(100, in_ci=2))
 def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    used = compare(monkeypatch, lambda: calls_under_faults(seed))
+    assert compare(monkeypatch, lambda: calls_under_faults(seed)).total()
+
+
+def test_calls_under_faults_use_the_fast_path_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The seed is fixed, because with some seeds a fault leaves too few calls to use every part."""
+    used = compare(monkeypatch, lambda: calls_under_faults(0))
     assert used["ClientFastPath.start_call"] and used["ClientFastPath.end_call"] and used["ServerFastPath.handle"]
     assert used["Forwarder._send_single"] and used["ServerFastPath._finish_unrecorded"]
 
@@ -165,7 +172,7 @@ def test_tasks_and_calls_share_a_thread_alike_with_and_without_the_fast_path(mon
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*/*.yaml")), ids=lambda file: f"{file.parent.name}/{file.stem}")
+@pytest.mark.parametrize("file", FILES, ids=lambda file: f"{file.parent.name}/{file.stem}")
 def test_every_scenario_has_the_same_trace(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = load(file)
     compare(monkeypatch, lambda: run(scenario, scenario.runs.seeds.pinned[0]).trace_hash)
