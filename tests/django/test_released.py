@@ -104,7 +104,8 @@ def test_operation_before_the_migration_works_or_names_it(vendor: str, released:
     assert len(without_tables) == 5
     old.run("migrate")
     with_old_tables = json.loads(new.run("shell", "--verbosity=0", "--command", OPERATIONS))
-    assert "read" in with_old_tables
+    if Path(released).parent.name in ("b3be1ae2", "c0e285a0"):  # their tables lack columns that 0.6.0 added
+        assert "read" in with_old_tables
     for error in *without_tables.values(), *with_old_tables.values():
         assert "manage.py migrate" in error
     new.run("migrate")

@@ -99,6 +99,7 @@ def until_in_flight(at: Served, count: int) -> None:
     asyncio.run(wait())
 
 
+@pytest.mark.representative
 def test_job_reports_every_outcome(callers: CallerProcess, one: Served) -> None:
     """This covers ordered results, several results, no result, and named errors."""
     assert callers.run(one.url, "job", "letters.echo, letters.shout", "ordered", lines=["two", "boats"]) == [
@@ -188,6 +189,7 @@ def test_last_payloads_are_sent_when_the_source_pauses(callers: CallerProcess, o
             assert made.next() == f"{number} {number}"
 
 
+@pytest.mark.representative
 def test_map_reduce_gives_a_pair_for_each_key(callers: CallerProcess, one: Served) -> None:
     *pairs, ledger = callers.run(one.url, "job", "tally.add", lines=["tar rope", "tar"])
     assert pairs == ['0 ["tar",2]', '1 ["rope",1]'] and "delivered=2" in ledger

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -55,7 +56,7 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
         server, caller = ([require("node"), f"{released}/tests/languages/{name}.mjs"] for name in ("odd", "caller"))
     with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
         for name in ("odd", "other"):
-            deployment.serve("--name", name, script=f"exec: {' '.join(server)}")
+            deployment.serve("--name", name, script=f"exec: {shlex.join(server)}")
         assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
         assert list(client.stream("odd.words", b"two boats", headers={"user": "ann"})) == [b"two", b"boats"]
         url = gateway(deployment).url
@@ -72,7 +73,7 @@ def test_released_typed_programs_work_with_current_instances(released: Path, cla
     if "node" in library:
         program = [require("node"), f"{released}/tests/languages/typed.mjs"]
     with cluster() as deployment:
-        deployment.serve(script=f"exec: {' '.join(program)} shop")
+        deployment.serve(script=f"exec: {shlex.join(program)} shop")
         called = subprocess.check_output([*program, gateway(deployment).url], text=True, timeout=120)
         assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
 
@@ -81,7 +82,7 @@ def test_released_typed_programs_work_with_current_instances(released: Path, cla
 def test_released_instance_and_gateway_run_current_typed_programs(released: Path, classes: str) -> None:
     program, script = [*JAVA_COMMAND, "-cp", classes, "Typed"], str(released / "released.py")
     with cluster() as deployment:
-        deployment.start("run", f"exec: {' '.join(program)} shop", script=script).wait_for("serves at")
+        deployment.start("run", f"exec: {shlex.join(program)} shop", script=script).wait_for("serves at")
         line = deployment.start("gateway", "--port", "0", script=script).wait_for("serves at")
         called = subprocess.check_output([*program, line.partition("serves at ")[2].split()[0]], text=True, timeout=120)
         assert called.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
@@ -93,7 +94,7 @@ def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Pat
     """That release would otherwise ignore the ttl."""
     command = [*JAVA_COMMAND, "-cp", classes, "Odd"] if language == "java" else [require("node"), str(HERE / "odd.mjs")]
     with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
-        deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py")).wait_for(
+        deployment.start("run", f"exec: {shlex.join(command)}", script=str(released / "released.py")).wait_for(
             "serves at"
         )
         assert int(client.call("odd.naps", b"0")) > 0
@@ -109,7 +110,7 @@ def test_released_instance_refuses_the_options_that_it_would_ignore(
 ) -> None:
     command = [*JAVA_COMMAND, "-cp", classes, "Table"] if language == "java" else [require("node"), f"{HERE}/table.mjs"]
     with cluster() as deployment:
-        running = deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py"))
+        running = deployment.start("run", f"exec: {shlex.join(command)}", script=str(released / "released.py"))
         assert running.wait() != 0 and "newer than release 0.4.0" in running.output
 
 

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import select
+import shlex
 import signal
 import sys
 import time
@@ -61,12 +62,11 @@ def language(request: pytest.FixtureRequest) -> Language:
     if request.param == "java":
         classes = request.getfixturevalue("classes")
         kind = "java.lang.IllegalArgumentException"
-        java = f"exec: {' '.join(JAVA_COMMAND)} -cp {classes}"
+        java = f"exec: {shlex.join([*JAVA_COMMAND, '-cp', classes])}"
         return Language(f"{java} Odd", f"{java} Kinds {{}}", HERE / "Odd.java", "java", kind)
     require("node")
-    return Language(
-        str(HERE / "odd.mjs"), f"exec: node {HERE / 'kinds.mjs'} {{}}", HERE / "odd.mjs", "node", "RangeError"
-    )
+    kinds = f"exec: node {shlex.quote(str(HERE / 'kinds.mjs'))} {{}}"
+    return Language(str(HERE / "odd.mjs"), kinds, HERE / "odd.mjs", "node", "RangeError")
 
 
 PYTHON_AND_NODE = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
@@ -114,6 +114,7 @@ def workers(running: Running, language: Language) -> list[psutil.Process]:
     return [child for child in children_of(running.pid) if child.name().startswith(language.process)]
 
 
+@pytest.mark.representative
 def test_function_can_return_one_several_or_no_results(client: Client) -> None:
     assert client.call("odd.echo", "añil".encode()) == "añil".encode()
     assert list(client.map([b"two boats", b"", b"one"], "odd.words", ordered=True)) == [b"two", b"boats", b"one"]
@@ -140,6 +141,7 @@ def test_exception_reaches_the_caller_with_its_source_location(client: Client, l
     assert caught.value.place.endswith(f"{language.file.name}, line {line}")
 
 
+@pytest.mark.representative
 def test_function_can_call_servers_and_the_store(client: Client) -> None:
     """It can also call its own server, which uses another process for that."""
     assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
@@ -355,7 +357,7 @@ def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
 def test_slow_starting_process_eventually_gets_its_work() -> None:
     """Unstarted calls are taken back for other processes, but not endlessly if there are none."""
     with cluster() as made:
-        made.serve(script=f"exec: {sys.executable} {HERE / 'slow.py'}")
+        made.serve(script=f"exec: {shlex.join([sys.executable, str(HERE / 'slow.py')])}")
         with Client(made.endpoint, timeout=60) as client:
             assert sorted(client.map([b"1", b"2", b"3"], "slow.echo")) == [b"1", b"2", b"3"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 
 import psutil
@@ -152,7 +153,8 @@ def scenario_file(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     example = HERE.parents[1] / "javascript/examples/words.yaml"
     if request.param == "example":
         return example
-    (tmp_path / "words.yaml").write_text(example.read_text().replace("words.js", f'"exec: node {HERE}/concurrent.mjs"'))
+    program = json.dumps(f"exec: node {shlex.quote(str(HERE / 'concurrent.mjs'))}")
+    (tmp_path / "words.yaml").write_text(example.read_text().replace("words.js", program))
     return tmp_path / "words.yaml"
 
 
