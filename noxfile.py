@@ -1,21 +1,70 @@
 """The checks that a change must pass. `pip install nox && nox` runs lint, types, import layers and the tests.
 
-`nox --no-venv -s NAME` uses the tools in the active environment and installs nothing.
+`nox --no-venv -s NAME` uses the tools in the active environment and installs nothing. `nox --tags release` runs the
+sessions that precede a release, and continues after a failure.
 """
 
 from __future__ import annotations
 
 import os
+import random
 import re
 import secrets
+import shlex
+import sys
+import time
 import tomllib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from pathlib import Path
 
 import nox
+from nox.command import CommandFailed
 
 nox.options.sessions = ["lint", "types", "imports", "tests"]
 nox.options.reuse_existing_virtualenvs = True
 nox.options.default_venv_backend = "uv|virtualenv"
+
+PYTEST = ("pytest", "-p", "no:anyio", "-p", "no:django")
+"""The two plugins would slow down every test, and none needs them."""
+
+QUICK_TESTS = {
+    "cli": "tests/cli/test_mistakes.py",
+    "client": "tests/client/test_outcomes.py",
+    "connectors": "tests/connectors/test_csv_types.py",
+    "core": "tests/core/test_client.py",
+    "demo": "tests/cli/test_demo.py::test_outline_and_score_count_functions_and_branches",
+    "dev_registry": "tests/dev_registry/test_registry.py::test_restarted_registry_reuses_no_lease_id_or_revision",
+    "django": "tests/tasks/test_django_tasks.py",
+    "fake_etcd": "tests/fake_etcd/test_watch.py",
+    "gateway": "tests/gateway/test_problems.py",
+    "journal": "tests/conformance/test_journal_checkpoints.py",
+    "lab": "tests/lab/test_calibrate.py",
+    "messaging": "tests/messaging/test_dead_letters.py",
+    "named_jobs": "tests/named_jobs/test_waiting.py",
+    "net": "tests/net/test_executor.py",
+    "payloads": "tests/payloads/test_value_errors.py",
+    "ports": "tests/conformance/test_transport_sim.py",
+    "process": "tests/process/test_other_languages.py",
+    "runtime": "tests/runtime/test_invoker.py",
+    "scenario": "tests/scenario/test_guarantees.py",
+    "server": "tests/server/test_timeouts.py",
+    "sim": "tests/sim/test_kernel.py",
+    "tasks": "tests/tasks/test_retries.py",
+    "testbed": "tests/testbed/test_proxy.py",
+    "testing": "tests/testing/test_async_client.py",
+    "wire": "tests/wire/test_fragments.py",
+}
+"""For each package of PALM, tests that take a few seconds at most and need no service."""
+
+CANCELLATION_TESTS = ("*cancel*", "stop_*", "nested_*", "abandoned_*", "awaited_tasks", "timeouts", "coroutine_loop")
+"""Patterns for the names of their files, after `test_`."""
+
+SEEDS_MINUTES = 30
+SEEDS_PER_SCENARIO = 2
+"""In each round of `seeds`, which balances the time of the scenarios and the models."""
+IS_MODEL = re.compile(r"^from hypothesis|\bseeds\(|@random_examples|hypothesis_seed", re.MULTILINE)
+"""Matches the test files whose examples depend on `--hypothesis-seed`."""
 
 SYSTEM_CASES = "5000"
 SWEEP_SEEDS = 200
@@ -66,10 +115,62 @@ def prepare(session: nox.Session) -> None:
 
 
 def new_seed(session: nox.Session) -> int:
-    """Return a seed that no earlier night has used, or the one in `PALM_NIGHTLY_SEED`."""
-    seed = int(os.environ.get("PALM_NIGHTLY_SEED") or secrets.randbelow(1 << 30))
-    session.log(f"to repeat this session: PALM_NIGHTLY_SEED={seed} nox -s '{session.name}'")
+    """Return a random seed, or the one in `PALM_FIRST_SEED`."""
+    seed = int(os.environ.get("PALM_FIRST_SEED") or secrets.randbelow(1 << 30))
+    session.log(f"to repeat this session: PALM_FIRST_SEED={seed} nox -s '{session.name}'")
     return seed
+
+
+def run_each(session: nox.Session, commands: Iterable[Sequence[str]], **variables: str) -> None:
+    """Run all commands, and then fail the session if any has failed."""
+    failed = []
+    for command in commands:
+        try:
+            session.run(*command, env=variables, external=command[0] == sys.executable)
+        except CommandFailed:
+            failed.append(shlex.join(command))
+    if failed:
+        session.error("\n".join(["these commands failed:", *failed]))
+
+
+def files_matching(pattern: re.Pattern[str]) -> list[str]:
+    return [str(path) for path in sorted(Path("tests").rglob("test_*.py")) if pattern.search(path.read_text())]
+
+
+def scenario_files() -> list[str]:
+    return [str(path) for path in sorted(Path("scenarios").rglob("*.yaml")) if "found" not in path.parts]
+
+
+@nox.session
+def quick(session: nox.Session) -> None:
+    """Lint, and test a sample of every package without services, in about a minute."""
+    prepare(session)
+    tests = (*PYTEST, "--quiet", "-m", "not long", *QUICK_TESTS.values(), *session.posargs)
+    run_each(session, [("ruff", "check"), ("ruff", "format", "--check"), tests])
+
+
+@nox.session(venv_backend="none")
+def integration(session: nox.Session) -> None:
+    """Run the stage of CI that follows `tools/test.sh`, in nox's own environment.
+
+    Arguments are passed to pytest, and leave out the runs on the newest Python.
+    """
+    if not session.posargs:
+        session.notify("cancellation")
+        session.notify("django6", ["-k", "test_example_passes_its_tests"])
+    pytest = (sys.executable, "-m", *PYTEST, "--verbose")
+    # The container tests run alone, because their leases and elections are timed.
+    containers = (*pytest, "-m", "containers", *session.posargs)
+    others = (*pytest, "--numprocesses=3", "-m", "representative and not containers", *session.posargs)
+    run_each(session, [containers, others])
+
+
+@nox.session(python="3.14")
+def cancellation(session: nox.Session) -> None:
+    """Test cancellation on the newest Python, because asyncio's rules for it change between versions."""
+    prepare(session)
+    files = {str(path) for name in CANCELLATION_TESTS for path in Path("tests").rglob(f"test_{name}.py")}
+    session.run(*PYTEST, "--numprocesses=2", "-m", "not long", *sorted(files), *session.posargs)
 
 
 @nox.session
@@ -98,9 +199,44 @@ def tests(session: nox.Session) -> None:
     session.run("pytest", *session.posargs)
 
 
-@nox.session(python="3.11")
+@nox.session(tags=["release"])
+def long(session: nox.Session) -> None:
+    """Run the tests marked `long` (`-- tests/languages`: only those of one folder)."""
+    prepare(session)
+    session.run(*PYTEST, "--numprocesses=3", "--timeout=1800", "-m", "long", *session.posargs)
+
+
+@nox.session(tags=["release"])
+def packages(session: nox.Session) -> None:
+    """Build the packages of the last commit into dist/, and run each one."""
+    prepare(session)
+    session.run("bash", "tools/build_packages.sh", external=True)
+
+
+@nox.session(tags=["release"])
+def seeds(session: nox.Session) -> None:
+    """Run the models and scenarios with new seeds for 30 minutes (`-- 5`: 5), and finish the file that is running."""
+    prepare(session)
+    end = time.monotonic() + 60 * float(session.posargs[0] if session.posargs else SEEDS_MINUTES)
+    run_each(session, takewhile(lambda _: time.monotonic() < end, commands_with_new_seeds(new_seed(session))))
+
+
+def commands_with_new_seeds(first_seed: int) -> Iterator[Sequence[str]]:
+    """Yield endless rounds of all models and scenarios. Each round is shuffled, so that short runs differ."""
+    rng = random.Random(first_seed)
+    folders = {Path(file).parent for file in scenario_files()}
+    while True:
+        seed = rng.randrange(1 << 30)
+        model = (*PYTEST, "--quiet", f"--hypothesis-seed={seed}", "-m", "not long or representative")
+        simulate = ("palm", "simulate", "--keep-going", "--seeds", f"{seed}..{seed + SEEDS_PER_SCENARIO - 1}")
+        commands = [(*model, file) for file in files_matching(IS_MODEL)]
+        commands += [(*simulate, *map(str, sorted(folder.glob("*.yaml")))) for folder in sorted(folders)]
+        yield from rng.sample(commands, len(commands))
+
+
+@nox.session(python="3.11", tags=["release"])
 def lowest(session: nox.Session) -> None:
-    """Nightly: run tests with the lowest version that pyproject.toml allows of each library that users install."""
+    """Run tests with the lowest version that pyproject.toml allows of each library that users install."""
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
     pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
@@ -110,11 +246,11 @@ def lowest(session: nox.Session) -> None:
     session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
 
 
-@nox.session(python="3.14")
+@nox.session(python="3.14", tags=["release"])
 def django6(session: nox.Session) -> None:
     """Test the task backend and its example with the newest Django 6. The other sessions have 5.2 and the backport.
 
-    CI tests only the example, and the nightly run the rest.
+    CI tests only the example.
     """
     session.install("--constraint", "requirements.lock", "--editable", ".[testing,postgres]", *DJANGO_TOOLS)
     session.install("--upgrade", "django>=6,<7", "pytest-django")
@@ -125,7 +261,7 @@ def django6(session: nox.Session) -> None:
     )
 
 
-@nox.session(reuse_venv=False)
+@nox.session(reuse_venv=False, tags=["release"])
 def newest(session: nox.Session) -> None:
     """Run the tests with the newest version of every dependency, as a user would get them, instead of the lock file."""
     session.install("--upgrade", "--editable", ".[dev]")
@@ -171,35 +307,28 @@ def bench(session: nox.Session) -> None:
 
 @nox.session
 def sweep(session: nox.Session) -> None:
-    """Nightly: run every scenario with many seeds and the determinism guard, all planted bugs and the invariants."""
+    """Run every scenario with many seeds and the determinism guard, all planted bugs and the invariants."""
     prepare(session)
-    files = [str(path) for path in sorted(Path("scenarios").rglob("*.yaml"))]
-    first = new_seed(session)
-    session.run(
-        "palm", "simulate", *files, "--seeds", f"{first}..{first + SWEEP_SEEDS - 1}", "--keep-going", *session.posargs
-    )
-    for file in files:
-        session.run("palm", "simulate", file, "--guard", silent=True)
-    session.run("palm", "simulate", "--score", "scenarios")
-    session.run("pytest", "tests/scenarios/test_planted.py", env={"PALM_ALL_EXAMPLES": "yes"})
-    session.run(
-        "pytest",
-        "tests/system/test_invariants.py",
-        env={"PALM_INVARIANT_SEEDS": f"{first}..{first + INVARIANT_SEEDS - 1}"},
-    )
+    files, first = scenario_files(), new_seed(session)
+    seeds = ("--seeds", f"{first}..{first + SWEEP_SEEDS - 1}")
+    commands = [
+        ("palm", "simulate", *files, *seeds, "--keep-going", *session.posargs),
+        *(("palm", "simulate", file, "--guard") for file in files),
+        ("palm", "simulate", "--score", "scenarios"),
+        ("pytest", "tests/scenarios/test_planted.py", "tests/system/test_invariants.py"),
+    ]
+    run_each(session, commands, PALM_ALL_EXAMPLES="yes", PALM_INVARIANT_SEEDS=f"{first}..{first + INVARIANT_SEEDS - 1}")
 
 
 @nox.session
 def whole(session: nox.Session) -> None:
-    """Nightly: run the long tests, every model with many new examples (`-- N` generated clusters), and etcd chaos."""
+    """Run the long tests, every model with many new examples (`-- N` generated clusters), and etcd chaos."""
     prepare(session)
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
-    options = (f"--hypothesis-seed={new_seed(session)}", "--timeout=0")
-    tests = map(Path.as_posix, sorted(Path("tests").rglob("test_*.py")))
-    generated = [file for file in tests if GENERATES_EXAMPLES.search(Path(file).read_text())]
-    session.run("pytest", *options, "-m", "long", *(f"--ignore={file}" for file in generated))
-    session.run("pytest", *options, *generated, env={"PALM_ALL_EXAMPLES": "yes", "PALM_SYSTEM_CASES": cases})
-    session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
+    pytest = ("pytest", f"--hypothesis-seed={new_seed(session)}", "--timeout=0")
+    generated = files_matching(GENERATES_EXAMPLES)
+    commands = [(*pytest, "-m", "long", *(f"--ignore={file}" for file in generated)), (*pytest, *generated)]
+    run_each(session, commands, PALM_ALL_EXAMPLES="yes", PALM_SYSTEM_CASES=cases, PALM_CHAOS_S="90")
 
 
 @nox.session
@@ -215,9 +344,9 @@ def fuzz(session: nox.Session) -> None:
     session.run("python", "-m", "tests.fuzz", *session.posargs)
 
 
-@nox.session
+@nox.session(tags=["release"])
 def releases(session: nox.Session) -> None:
-    """Nightly: run each release's own tests of public behaviour against the working tree (`-- COMMIT`: only one's)."""
+    """Run the last two releases' own tests of public behaviour against the working tree (`-- COMMIT`: another's)."""
     prepare(session)
     session.run("python", "-m", "tests.released.own_tests", *session.posargs)
 

@@ -167,12 +167,25 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
     return Scheduling(config, log)
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, object, object]:
+    mark_representatives(items)  # before `-m` selects by marks
+    result = yield
     if hasattr(config, "workerinput"):
         from tests.support.scheduling import start_order
 
         items.sort(key=lambda item: start_order(item.nodeid))
+    return result
+
+
+def mark_representatives(items: list[pytest.Item]) -> None:
+    """Mark the first case of each file whose tests are all `long`, unless the file names its own representatives."""
+    covered = {item.path for item in items if not item.get_closest_marker("long")}
+    covered |= {item.path for item in items if item.get_closest_marker("representative")}
+    for item in items:
+        if item.path not in covered:
+            item.add_marker(pytest.mark.representative)
+            covered.add(item.path)
 
 
 @pytest.hookimpl(optionalhook=True)

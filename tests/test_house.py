@@ -16,6 +16,7 @@ from pathlib import Path
 import grimp
 import pytest
 
+from noxfile import QUICK_TESTS
 from tests.support.type_check import run_mypy
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -205,7 +206,7 @@ def test_scenarios_say_what_they_prove() -> None:
     assert [path.name for path in scenarios if not path.read_text().startswith("# ")] == []
 
 
-def test_ci_runs_the_test_command_in_the_readme() -> None:
-    command = "bash tools/test.sh"
-    assert command in (ROOT / "README.md").read_text()
-    assert (ROOT / ".ci/run").read_text().rstrip().endswith(f"\n{command}")
+def test_quick_session_has_tests_of_every_package() -> None:
+    assert set(QUICK_TESTS) == {path.parent.name for path in ROOT.glob("palm/*/__init__.py")}
+    for file, _, name in (test.partition("::") for test in QUICK_TESTS.values()):
+        assert f"def {name}" in (ROOT / file).read_text()

@@ -17,7 +17,7 @@ locked=(--requirement requirements.lock --editable '.[dev]')
 .venv/bin/uv pip install --quiet --python .venv --build-constraint requirements.lock "${locked[@]}" 2>/dev/null ||
   "${pip[@]}" "${locked[@]}"
 # By default, run five workers on two cores, since many tests wait for processes, leases and timeouts. Tests marked
-# `long` are left to `nox -s whole`. The two plugins would slow down every test, and none here needs them. Any arguments
+# `long` are left to `nox -s long`. The two plugins would slow down every test, and none here needs them. Any arguments
 # replace these defaults.
 if [ $# -eq 0 ]; then
   set -- --numprocesses=5 -m "not long" -p no:anyio -p no:django

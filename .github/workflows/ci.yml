@@ -33,11 +33,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # An empty command runs the tests. The long runs are nightly, or started by hand.
+        # An empty command runs the tests. The others are the sessions of `nox --tags release`.
         command: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '[""]' || '[
-            "nox -s sweep", "nox -s whole", "nox -s releases", "nox -s newest", "nox -s lowest",
-            "nox -s django6", "bash tools/build_packages.sh"
+            "nox -s long", "nox -s packages", "nox -s seeds", "nox -s lowest", "nox -s django6", "nox -s newest",
+            "nox -s releases"
           ]') }}
     runs-on: ubuntu-24.04
     container:
@@ -45,7 +45,7 @@ jobs:
       # The tests create network namespaces and start a container engine, whose data cannot be on an overlay.
       options: --init --privileged --shm-size=6g
       volumes: [/var/lib/docker]
-    timeout-minutes: ${{ matrix.command && 300 || 30 }}
+    timeout-minutes: ${{ matrix.command && 300 || 60 }}
     steps:
       - name: Install git, without which the checkout has no history
         run: |

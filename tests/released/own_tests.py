@@ -1,4 +1,4 @@
-"""Run each release's own tests of public behaviour against the working tree.
+"""Run releases' own tests of public behaviour against the working tree, by default those of the last two.
 
     python -m tests.released.own_tests [COMMIT ...] [-- PYTEST ARGUMENTS]
 
@@ -46,7 +46,7 @@ def start_palm(arguments, stdin, out, errors, host=None):
 
 def main(arguments: list[str]) -> int:
     split = arguments.index("--") if "--" in arguments else len(arguments)
-    releases, options = arguments[:split] or RELEASES[::-1], arguments[split + 1 :] or ["--numprocesses=4"]
+    releases, options = arguments[:split] or RELEASES[-2:], arguments[split + 1 :] or ["--numprocesses=4"]
     regressions = [f"{release} {test}" for release in releases for test in regressions_since(release, options)]
     print(*regressions, f"{len(regressions)} released tests fail without an accepted difference", sep="\n")
     return bool(regressions)

@@ -10,7 +10,7 @@ import pytest
 ALL = "PALM_ALL_EXAMPLES" in os.environ
 
 first_seed = 0
-"""The value of `--hypothesis-seed`, with which the nightly run gives new seeds to tests without Hypothesis too."""
+"""The value of `--hypothesis-seed`, with which `nox -s seeds` gives new seeds to tests without Hypothesis too."""
 
 
 def scaled(examples: int) -> int:

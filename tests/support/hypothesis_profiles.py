@@ -1,7 +1,7 @@
 """A pytest plugin with the Hypothesis settings of all tests, including those that run in a pytest of their own.
 
 There is no deadline, because the machine may be busy. Every run generates the same examples, so that a failure points
-to the change under test. `--hypothesis-seed N` generates other examples, and the nightly nox sessions pass a new seed.
+to the change under test. `--hypothesis-seed N` generates other examples, and `nox -s seeds` passes a new seed.
 A test would ignore that seed if it set `derandomize` itself. `--hypothesis-profile first` stops at the first failing
 example without shrinking it.
 """
