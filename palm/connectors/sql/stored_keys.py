@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Mapping
+import re
+import zlib
+from typing import Any, Mapping, NamedTuple
 
 from palm.connectors.sql.database import quoted
 from palm.errors import JournalError
@@ -11,15 +13,41 @@ from palm.ports.journal import Dialect, Transaction
 MAX_PARAMETERS = 512
 
 _UNIQUE_INDEXES = {
-    "sqlite": """SELECT list.name, part.name, '"' || replace(part.coll, '"', '""') || '"'
-        FROM pragma_index_list(?) AS list, pragma_index_xinfo(list.name) AS part WHERE list."unique" AND part.key""",
-    "postgresql": """SELECT indexrelid::text, attname::text, collnamespace::regnamespace || '.' || quote_ident(collname)
+    "sqlite": """SELECT list.name, part.name, '"' || replace(part.coll, '"', '""') || '"', '=',
+            upper(part.coll) = 'BINARY'
+        FROM pragma_index_list(?) AS list, pragma_index_xinfo(list.name) AS part
+        WHERE list."unique" AND NOT list.partial AND part.key""",
+    "postgresql": """SELECT indexrelid::text, attname::text,
+            CASE WHEN pg_collation.oid <> attcollation
+                THEN collnamespace::regnamespace || '.' || quote_ident(collname) END,
+            'OPERATOR(' || oprnamespace::regnamespace || '.' || oprname || ')',
+            coalesce(collisdeterministic, true) AND oprnamespace = 'pg_catalog'::regnamespace AND NOT EXISTS (
+                SELECT FROM pg_trigger WHERE tgtype & 7 = 7
+                AND (tgrelid = indrelid OR tgrelid IN (SELECT relid FROM pg_partition_tree(indrelid))))
         FROM pg_index CROSS JOIN generate_series(0, indnkeyatts - 1) AS part
         LEFT JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[part]
         LEFT JOIN pg_collation ON pg_collation.oid = indcollation[part]
-        WHERE indrelid = to_regclass(?) AND indisunique""",
+        JOIN pg_opclass ON pg_opclass.oid = indclass[part]
+        JOIN pg_amop ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
+        JOIN pg_operator ON pg_operator.oid = amopopr
+        WHERE indrelid = to_regclass(?) AND indisunique AND indisvalid AND indpred IS NULL""",
 }
-"""Lists the columns of a table's unique indexes. An index can have another collation than its column."""
+"""Lists the columns of a table's unique indexes, each with an `_IndexColumn`. Trigger type 7 is BEFORE INSERT
+FOR EACH ROW, and strategy 3 is equality.
+"""
+
+_INTEGER = re.compile(r"0|-?[1-9][0-9]*")
+
+
+class _IndexColumn(NamedTuple):
+    """How a unique index compares one of its columns."""
+
+    collation: str | None = None
+    """None if it is that of the column."""
+    equals: str = "="
+    """The operator, whose schema need not be on the search path."""
+    is_plain: bool = False
+    """Whether text is compared byte by byte, and no trigger can change a new row."""
 
 
 class StoredKeys:
@@ -28,37 +56,81 @@ class StoredKeys:
     def __init__(self, tx: Transaction, dialect: Dialect, name: str, sql_name: str, key_types: Mapping[str, str]):
         self._tx = tx
         self._sql_name = sql_name
-        self._key = list(key_types)
-        is_sqlite, indexes = dialect == "sqlite", dict[str, dict[str, str | None]]()
-        for index, column, collation in tx.execute(_UNIQUE_INDEXES[dialect], [name if is_sqlite else sql_name]):
-            indexes.setdefault(index, {})[column] = collation
-        collations = next((one for one in indexes.values() if one.keys() == key_types.keys()), {})
-        stored, matches = [], []
-        for number, column in enumerate(key_types, 2):
-            # PostgreSQL returns text, because Python cannot hold every value.
-            stored.append(f"stored.{quoted(column)}{'' if is_sqlite else '::text'}")
-            collate = f" COLLATE {collations[column]}" if collations.get(column) else ""
-            matches.append(f"stored.{quoted(column)} = wanted.column{number}{collate}")
-        self._marks = ", ".join("?" if is_sqlite else f"CAST(? AS {sql_type})" for sql_type in key_types.values())
-        self._stored = ", ".join(stored)
-        self._select = f"SELECT wanted.column1, {self._stored}"
-        self._join = f"AS wanted CROSS JOIN {sql_name} AS stored WHERE {' AND '.join(matches)}"
+        self._key = key_types
+        self._is_sqlite = is_sqlite = dialect == "sqlite"
+        indexes = dict[str, dict[str, _IndexColumn]]()
+        for index, column, *comparison in tx.execute(_UNIQUE_INDEXES[dialect], [name if is_sqlite else sql_name]):
+            indexes.setdefault(index, {})[column] = _IndexColumn(*comparison)
+        # SQLite lists no index for an INTEGER PRIMARY KEY. Of several indexes, the least strict decides.
+        candidates = [index for index in indexes.values() if index.keys() == key_types.keys()]
+        default = dict.fromkeys(key_types, _IndexColumn(is_plain=is_sqlite))
+        self._index = min(candidates, key=_is_plain, default=default)
+        # PostgreSQL returns text, because Python cannot hold every value.
+        self._stored = ", ".join(f"stored.{quoted(column)}{'' if is_sqlite else '::text'}" for column in key_types)
+
+    def select_doubtful(self, rows: list[dict[str, Any]]) -> dict[int, dict[str, Any]]:
+        """Return, by index, the rows whose keys the table may store with another spelling."""
+        if not _is_plain(self._index):
+            return dict(enumerate(rows))
+        is_stored_as_given = _is_sqlite_spelling if self._is_sqlite else _is_postgres_spelling
+        return {
+            index: row
+            for name, sql_type in self._key.items()
+            for index, row in enumerate(rows)
+            if not is_stored_as_given(row[name], sql_type)
+        }
 
     def find(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
-        """Return the stored key for each of the rows that the table has. A key of several columns is a tuple."""
+        """Return the stored key for each of the rows that the table has. A key of several columns is a tuple.
+
+        It finds none if the role may not name the index's operator, which an upsert can use all the same.
+        """
+        if self._is_sqlite or not rows:
+            return self._select_all(rows)
+        found = {}
+        self._tx.execute("SAVEPOINT palm_keys")
+        try:
+            found = self._select_all(rows)
+        except JournalError as error:
+            if error.reason != "refused":
+                raise
+            self._tx.execute("ROLLBACK TO palm_keys")
+        self._tx.execute("RELEASE palm_keys")
+        return found
+
+    def _select_all(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
         found, indexes = {}, list(rows)
         while indexes:
             # Database drivers cache each distinct statement, so use only a few sizes.
             size = min(MAX_PARAMETERS // len(self._key), 1 << len(indexes).bit_length() - 1)
             group, indexes = indexes[:size], indexes[size:]
-            values = ", ".join(f"({number}, {self._marks})" for number in range(size))
             parameters = [rows[index][name] for index in group for name in self._key]
-            for number, *key in self._tx.execute(f"{self._select} FROM (VALUES {values}) {self._join}", parameters):
+            for number, *key in self._tx.execute(self._select(size), parameters):
                 found[group[number]] = key[0] if len(key) == 1 else tuple(key)
         return found
 
+    def _select(self, size: int) -> str:
+        """Return the query for `size` keys."""
+        values = ", ".join(f"({number}{', ?' * len(self._key)})" for number in range(size))
+        matches = []
+        for number, name in enumerate(self._key, 2):
+            collation, equals, _ = self._index[name]
+            collate = f" COLLATE {collation}" if collation else ""
+            matches.append(f"stored.{quoted(name)} {equals} wanted.column{number}{collate}")
+        rows = f"{self._sql_name} AS stored WHERE {' AND '.join(matches)}"
+        if self._is_sqlite:
+            return f"SELECT wanted.column1, {self._stored} FROM (VALUES {values}) AS wanted CROSS JOIN {rows}"
+        # The first row gives the parameters their types, which the role may not be allowed to name. LIMIT keeps the
+        # planner from reading the whole table for a join. A prepared statement keeps its types, hence the comment.
+        types = ", ".join(f"(SELECT {quoted(name)} FROM {self._sql_name} LIMIT 0)" for name in self._key)
+        return (
+            f"/* {zlib.crc32(repr(self._key).encode())} */ SELECT wanted.column1, found.* "
+            f"FROM (VALUES (NULL, {types}), {values}) AS wanted, "
+            f"LATERAL (SELECT {self._stored} FROM {rows} LIMIT 1) AS found"
+        )
+
     def find_by_writing(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
-        """Like `find`, for rows whose keys a trigger changes. It upserts them, so the caller must roll back."""
+        """Like `find`, for rows that it misses, as after a trigger. It upserts them, so the caller must roll back."""
         found = {}
         for index, row in rows.items():
             values = [quoted(name) for name in row if name not in self._key]
@@ -79,3 +151,21 @@ class StoredKeys:
                 self._tx.execute("ROLLBACK TO palm_key")  # the row may depend on another, so only its write can fail it
             self._tx.execute("RELEASE palm_key")
         return found
+
+
+def _is_plain(index: Mapping[str, _IndexColumn]) -> bool:
+    return all(column.is_plain for column in index.values())
+
+
+def _is_postgres_spelling(cell: str | bytes, sql_type: str) -> bool:
+    """Whether the cell is the only text that PostgreSQL prints for its value, unlike `007` for an integer."""
+    if sql_type in ("smallint", "integer", "bigint"):
+        return isinstance(cell, str) and _INTEGER.fullmatch(cell) is not None
+    return isinstance(cell, str) and sql_type.startswith(("text", "character varying")) and not sql_type.endswith("]")
+
+
+def _is_sqlite_spelling(cell: Any, sql_type: str) -> bool:
+    """Whether a column with this declared type stores the cell unchanged, and no other value that equals it."""
+    if "INT" in sql_type:
+        return type(cell) is int
+    return type(cell) is str and (not sql_type or any(word in sql_type for word in ("TEXT", "CHAR", "CLOB")))

@@ -225,17 +225,18 @@ class Table(Connector):
         if key in ([], [ID_COLUMN]) or not sequences:
             self._write_updates(tx, [(row, {}) for row in cells], key, columns)
             return order
-        key_types = {name: columns[name].type for name in key}
+        key_types = {name: columns[name].base_type for name in key}
         stored_keys = StoredKeys(tx, self._dialect, self._name, self._sql_name, key_types)
-        existing = stored_keys.find(dict(enumerate(cells)))
-        new = {index: row for index, row in enumerate(cells) if index not in existing}
+        doubtful = stored_keys.select_doubtful(cells)
+        existing = stored_keys.find(doubtful)
+        new = {index: row for index, row in doubtful.items() if index not in existing}
         may_change_keys = bool(new) and self._dialect == "postgresql"  # SQLite's triggers cannot change a new row
         if may_change_keys:
             tx.execute("SAVEPOINT palm_rows")
         self._write_updates(tx, order.arrange(journal_tx, cells, sequences, key, existing), key, columns)
         created = stored_keys.find(new)
         if may_change_keys and len(created) < len(new):
-            # A trigger has changed keys, so those rows may have replaced newer ones. Learn the keys, and write again.
+            # The look-up has missed some keys, whose rows may have replaced newer ones. Learn them, and write again.
             tx.execute("ROLLBACK TO palm_rows")
             changed = stored_keys.find_by_writing({index: new[index] for index in new if index not in created})
             tx.execute("ROLLBACK TO palm_rows")
