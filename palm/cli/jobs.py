@@ -84,7 +84,8 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
     rows: list[tuple[str, ...]] = [("NAME", "STATE", "READ", "DELIVERED", "FAILED", "UPDATED", "ROUTE")]
     for job in infos:
         sent, delivered = job.ledger.sent, job.ledger.delivered
-        counts = (f"{count:,}" for count in (sent, delivered, sent - delivered - job.ledger.in_flight))
+        failed = sent - delivered - job.ledger.in_flight + job.failed_results
+        counts = (f"{count:,}" for count in (sent, delivered, failed))
         rows.append((job.name, job.state, *counts, format_time(job.updated_at), _route(job)))
     print_table(rows)
     for job in infos:
@@ -99,15 +100,16 @@ def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
         print(json.dumps(_entry(job) | {"failures": list(map(failure_entry, failures))}))
         return
     fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
+    fields["results"] = job.failed_results and f"{fields.pop('failed_results'):,} failed"
     fields["merging"] = job.merging.removeprefix("merging ")  # the label says it
-    for key, value in [*fields.items(), *(("failure", _failure_line(outcome)) for outcome in failures)]:
+    for key, value in [*fields.items(), *(("failure", failure_line(outcome)) for outcome in failures)]:
         if value:
             print_text(f"{key:>10}  {one_line(value)}")
 
 
 def _failures(jobs: NamedJobs, args: argparse.Namespace) -> None:
     for outcome in jobs.failures(args.name):
-        print(json.dumps(_outcome_entry(outcome)) if args.json else one_line(_failure_line(outcome)))
+        print(json.dumps(_outcome_entry(outcome)) if args.json else one_line(failure_line(outcome)))
 
 
 def _outcomes(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -153,7 +155,7 @@ def _entry(job: JobInfo) -> dict[str, Any]:
         "updated_at": format_time(job.updated_at),
         "ledger": job.ledger._asdict(),
         "error": job.error,
-    } | ({"merging": job.merging} if job.merging else {})
+    } | {name: value for name in ("merging", "failed_results") if (value := getattr(job, name))}
 
 
 def _outcome_entry(outcome: Outcome) -> dict[str, Any]:
@@ -167,7 +169,7 @@ def _as_bytes(payload: Any) -> bytes:
     return b"" if payload is None else encode_value(payload)
 
 
-def _failure_line(outcome: Outcome) -> str:
+def failure_line(outcome: Outcome) -> str:
     label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
     return f"{label}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
 
 from palm.cli.cluster import as_json, open_client, stages
-from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry
+from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line
 from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
@@ -66,8 +66,8 @@ def is_named(args: argparse.Namespace) -> bool:
 def run(args: argparse.Namespace) -> int:
     """Run the named job, and return the exit code.
 
-    The exit code is 0 if every message was delivered, 1 if a message or the job failed, and 2 if the options are
-    invalid.
+    The exit code is 0 if every message was delivered, 1 if a message, a result or the job failed, and 2 if the options
+    are invalid.
     """
     try:
         _check(args)
@@ -79,10 +79,10 @@ def run(args: argparse.Namespace) -> int:
         with open_client(args, wait=args.wait) as client, _showing_merges():
             finished = client.run(args.name, source, stages(args.route), into=sinks, headers=dict(args.headers))
         _report(args, finished, prints_results=not sinks)
+        return int(finished.ledger.delivered < finished.ledger.sent or any(finished.failures()))
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
         raise
-    return int(finished.ledger.delivered < finished.ledger.sent)
 
 
 @contextmanager
@@ -188,5 +188,6 @@ def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) ->
             output.write((escape_payload(result) if on_terminal else result) + b"\n")
         output.flush()
     for outcome in listed:
-        print_notice("job", f"message {outcome.sequence}: {outcome.error}")
+        is_result = outcome.sequence is None  # only its payload shows its key
+        print_notice("job", failure_line(outcome) if is_result else f"message {outcome.sequence}: {outcome.error}")
     print_notice("job", finished.ledger)

@@ -212,6 +212,10 @@ class Demand(Struct):
     """
 
 
+ResultKey = tuple[int, bytes | str]
+"""Identifies a result of a reduction by the first message of its group, and by its key (see `FoldEntry.group`)."""
+
+
 class Deliver(Struct):
     """Pass the outcomes of messages to the caller, in the order of arrival."""
 
@@ -236,6 +240,10 @@ class Deliver(Struct):
     """True if this effect delivers the result of a single call, and the client has already counted that result as
     consumed. If this flag is set, the caller must not report the result as consumed a second time with a `Consumed`
     event.
+    """
+    result_keys: Sequence[ResultKey | None] | None = None
+    """With `JobSpec.reports_keys`, the origin of each result of the route's last reduction. It is None for a failure
+    that concerns more than one of its keys.
     """
 
 

@@ -219,6 +219,12 @@ class Connector:
         """
         raise TypeError(f"{self.describe()} is not in the journal's database")
 
+    def replaces_by_key(self, results: Sequence[bytes]) -> bool:
+        """Internal: return whether these results would replace earlier ones that have the same key. Any thread may call
+        this.
+        """
+        return False
+
     def finish(self) -> None:
         """Complete a sink after its last write, for example by merging files.
 

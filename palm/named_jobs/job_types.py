@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 from contextlib import suppress
@@ -36,6 +37,7 @@ from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
+REDUCTION_STAGE = -105
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """
@@ -66,12 +68,15 @@ class JobTypes:
         source: The types that the source has reported, in this run or an earlier one.
         marked: The types of the columns that the functions' encoders have marked as bytes.
         saved: The JSON of `source` and `marked` that is in the journal.
+        has_pairs: Whether the results are the pairs of a map-reduce.
     """
 
     def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = _undescribed):
         self.source: ColumnType = None
         self.marked: ColumnType = None
         self.saved = self.dump()
+        self.has_pairs = False
+        self._warned_sinks: set[str] = set()
         self._route = route
         self._describe = describe
         self._columns: dict[int, FunctionColumns | None] = {}
@@ -153,6 +158,16 @@ class JobTypes:
         found -= self._replaced_names
         self._replaced_names |= found
         return [name.decode() for name in sorted(found)]
+
+    def warn_of_pairs(self, sink: str) -> None:
+        """Log the remedy, once for each sink, if the results that it puts into a single column are pairs."""
+        if self.has_pairs and sink not in self._warned_sinks:
+            self._warned_sinks.add(sink)
+            logging.getLogger("palm.client").warning(
+                "%s gets each (key, value) pair in a single column: for a column each, give the map-reduce's function "
+                "@palm.function(finish=...), with a function that returns a dataclass or a dict",
+                sink,
+            )
 
     def encode_row(self, row: dict[str, Any]) -> bytes | Unreadable:
         """Encode a source's row as JSON. A row with NaN or infinity in a column that the function reads is

@@ -20,7 +20,7 @@ from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.job_types import MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
-from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
+from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
@@ -30,9 +30,14 @@ HEARTBEAT_INTERVAL_S = 5.0
 commit, the job also checks whether a user has requested a retry, and whether another process has taken the job over.
 """
 
+_FAILED_KEYS = (
+    f"coalesce((SELECT failures FROM palm_emitted WHERE job = palm_jobs.id AND number = {FAILED_RESULTS_NUMBER}), 0)"
+)
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
     f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {MERGE_STAGE} LIMIT 1), "
+    "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
+    f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS}, "
     "sent, delivered, failed, expired, dead_lettered"
 )
 
@@ -57,6 +62,8 @@ class JobInfo:
         form: Internal: whether string results are encoded as plain text or as JSON.
         ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
         merging: How far a running job is with merging its output files, as in `"merging /out/a.csv: 40%"`, or `""`.
+        failed_results: The number of a reduction's keys that have failed, and of the results of reductions and windows
+            that a sink has rejected. The ledger does not count them, because they belong to no single message.
     """
 
     name: str
@@ -72,6 +79,7 @@ class JobInfo:
     form: StringForm
     ledger: Ledger
     merging: str = ""
+    failed_results: int = 0
 
     @property
     def prefix(self) -> str:
@@ -171,7 +179,9 @@ class NamedJobs:
 
         A running job sends them within a few seconds. If the job is not running, the next `Client.run` sends the queued
         messages. Messages that failed because their source record was unreadable are not retried. Results of windows
-        and reductions that a sink has rejected are written to that sink again.
+        and reductions that a sink has rejected are written to that sink again. The next run computes a reduction's
+        failed keys again, and raises `BadRequest` if the totals of the retried messages could replace others in a keyed
+        sink.
 
         Args:
             name: The job's name.
@@ -202,7 +212,8 @@ class NamedJobs:
                     "state = CASE state WHEN 'finished' THEN 'stopped' ELSE state END WHERE id = ?",
                     [counts["failed"], counts["expired"], counts["dead_lettered"], job.id],
                 )
-        return counts.total() + results
+            [(failed_keys,)] = tx.execute(f"SELECT {_FAILED_KEYS} FROM palm_jobs WHERE id = ?", [job.id])
+        return counts.total() + results + int(failed_keys)
 
     def delete(self, name: str) -> None:
         """Delete a job with its outcomes and state. A later job with the same name starts from the beginning.
@@ -300,14 +311,28 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 
 
 def _info_of(row: Row, now: float) -> JobInfo:
-    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, sent, *ended = row
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, *counts = row
+    failed_results, sent, *ended = counts
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)
     merging = merging.decode() if merging and state == "running" else ""
     return JobInfo(
-        name, state, route, source, sinks, error, created_at, updated_at, id, token, StringForm(form), ledger, merging
+        name,
+        state,
+        route,
+        source,
+        sinks,
+        error,
+        created_at,
+        updated_at,
+        id,
+        token,
+        StringForm(form),
+        ledger,
+        merging,
+        failed_results,
     )
 
 

@@ -15,7 +15,7 @@ from palm.named_jobs.connector import Batch, Connector, JobContext, RecordBatch,
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import CaughtUp, Inputs
-from palm.named_jobs.records import Chunk, Snapshot, encode_payloads, load_chunk, load_results, unpack
+from palm.named_jobs.records import Chunk, Snapshot, encode_payloads, load_chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import records_of
 from palm.ports.journal import Transaction
@@ -89,12 +89,7 @@ class Reader:
 
     def _load_unfinished(self, start: int, tx: Transaction) -> tuple[Chunk, list[int]]:
         chunk = load_chunk(tx, self._job.id, self._job.prefix, start)
-        failures = tx.execute(
-            "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
-            [self._job.id, start, chunk.sequences.stop],
-        )
-        ended = {*load_results(tx, self._job.id, start), *(sequence for (sequence,) in failures)}
-        return chunk, [sequence for sequence in chunk.sequences if sequence not in ended]
+        return chunk, load_unfinished(tx, self._job.id, chunk.sequences)
 
     def _load_ids(self, tx: Transaction) -> list[Any]:
         return tx.execute(
@@ -116,7 +111,7 @@ class Reader:
             retries = {
                 sequence: Retry(chunk.ids[sequence - chunk.start], chunk.start, sequence in had_results)
                 for sequence in queued
-                if sequence not in running
+                if sequence not in running and sequence not in shared.postponed
             }
             with shared.changed:
                 shared.retrying.update(retries)

@@ -142,6 +142,14 @@ def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | lis
     return results
 
 
+def load_unfinished(tx: Transaction, job: int, sequences: range) -> list[int]:
+    """Return the sequence numbers of a chunk of inputs that have neither results nor a failure."""
+    query = "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?"
+    failures = tx.execute(query, [job, sequences.start, sequences.stop])
+    ended = {*load_results(tx, job, sequences.start), *(sequence for (sequence,) in failures)}
+    return [sequence for sequence in sequences if sequence not in ended]
+
+
 def load_identified_results(
     tx: Transaction, job: int, prefix: str, sequences: set[int]
 ) -> dict[int, list[tuple[str, bytes]]]:

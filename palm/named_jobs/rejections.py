@@ -7,6 +7,7 @@ journal's database did, and then no sink has the result.
 
 from __future__ import annotations
 
+import time
 from typing import Sequence
 
 import msgspec
@@ -50,6 +51,18 @@ def save_rejections(
 
 
 # -- the results of windows and reductions ----------------------------------------------------------------------------
+
+FAILED_RESULTS_NUMBER = 1 << 62
+"""The row of `palm_emitted` that has the errors of a reduction's failed keys. No commit has this number."""
+
+
+def save_failed_results(tx: Transaction, job: int, errors: Sequence[tuple[str, PalmError]]) -> None:
+    """Store the id and error of each failed key of a reduction, instead of those of an earlier run."""
+    tx.execute("DELETE FROM palm_emitted WHERE job = ? AND number = ?", [job, FAILED_RESULTS_NUMBER])
+    if errors:
+        data = pack([(id, pack_error(error), True) for id, error in errors])
+        row = [job, FAILED_RESULTS_NUMBER, time.time(), len(errors), data]
+        tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
 
 
 def load_rejected_results(tx: Transaction, job: int) -> list[tuple[str, bytes, PalmError | None]]:

@@ -25,7 +25,8 @@ from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
 from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
-from palm.named_jobs.sender import SendOptions, reduce_all, send_all
+from palm.named_jobs.reduction import ReductionSender
+from palm.named_jobs.sender import SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
@@ -203,11 +204,13 @@ class NamedJobRunner:
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
+        if shared.late_error is not None:
+            raise shared.late_error
         ended = shared.transact(partial(self._record_finish, claim))
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
             shared.warn(
-                f"nothing was written, because none of its {claim.sent} messages had a result. "
-                "Check run.failures(), and the payloads in run.outcomes()"
+                f"none of its {claim.sent} messages had a result, so no rows were written, and an output file may now "
+                "be empty. Check run.failures(), and the payloads in run.outcomes()"
             )
         return ended
 
@@ -272,17 +275,20 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
     independent messages.
     """
     context = SenderContext(shared, job.id, route, spec.options, spec.source)
-    kinds = [kind_named(instance.kind) for instance in context.find_instances()]
+    instances = context.find_instances()
+    kinds = [kind_named(instance.kind) for instance in instances]
     shared.is_reducing = any(kind.reduces for kind in kinds)
     shared.is_stateful = any(kind.stateful for kind in kinds)
     stream = StreamSender(context, kinds) if shared.is_stateful else None
+    reduction = ReductionSender(shared, job, route, instances, spec.sinks) if shared.is_reducing else None
+    shared.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
     if any(isinstance(sink, Connector) for sink in spec.sinks):
         shared.types.fetch_result()
     shared.mark_opened()
     if stream is not None:
         stream.run()
-    elif shared.is_reducing:
-        reduce_all(shared, spec.options, route)
+    elif reduction is not None:
+        reduction.run(spec.options)
     else:
         # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
         # jobs, the total in flight would exceed `window`, and their messages would not be ordered.

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import chain, count, pairwise
 from typing import Any, Callable, Iterator, Mapping, Sequence
 
+from palm.core.effect import ResultKey
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
@@ -25,7 +26,7 @@ from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import records_of
-from palm.named_jobs.unfinished import UnfinishedMessages
+from palm.named_jobs.unfinished import ReducedMessages, UnfinishedMessages
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
@@ -76,7 +77,8 @@ class Segment:
     """An ordinary in-memory job that sends a part of a named job's inputs.
 
     The job sends the inputs in `first`, and then calls `next_inputs` for further inputs until `next_inputs` returns
-    None. `sends_records` is false if their sequence numbers are not those of the named job.
+    None. `sends_records` is false if their sequence numbers are not those of the named job. A route with a reduction
+    needs `reduced`.
     """
 
     def __init__(
@@ -88,21 +90,24 @@ class Segment:
         next_inputs: Callable[[], Inputs | None],
         *,
         sends_records: bool = True,
+        reduced: ReducedMessages | None = None,
     ) -> None:
         self._sends_records = sends_records
         self.form = StringForm.OTHER
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
+        self.emitted_keys: list[ResultKey | None] = []
         self.explicit_id_count = 0
         """The number of messages that had to be sent with an explicit id. Servers normally compute each id from the
         message's index, but they cannot do so after a gap in the sequence numbers.
         """
         self._shared = shared
-        self._unfinished = UnfinishedMessages()
+        self._unfinished = reduced or UnfinishedMessages()
         self._metadata: dict[int, bytes] = {}
         self._runner = runner = options.create_runner(
             shared.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
         )
+        runner.spec.reports_keys = reduced is not None
         numbering = _numbering(first, 0)
         record = b"" if numbering is None else encode_record(first.records.get(first.sequences[0], NO_RECORD), 0)
         self._common = numbering, record
@@ -159,6 +164,7 @@ class Segment:
             raise client_closed_error()  # these messages stay unfinished
         if isinstance(indexes, ReducedIndexes):
             self.emitted += endings_of(chunk, self._runner.route)
+            self.emitted_keys += indexes.keys or [None] * len(indexes)
         else:
             with self._shared.changed:
                 sequences = self._unfinished.finish(indexes)
@@ -308,31 +314,3 @@ def _with_digits(shared: SharedState, ending: Ending, payload: bytes) -> Ending:
     if isinstance(ending, bytes):
         return restore_numbers(ending, payload, shared.types.source)
     return tuple(restore_numbers(result, payload, shared.types.source) for result in ending)
-
-
-def reduce_all(shared: SharedState, options: SendOptions, route: Route) -> None:
-    """Send a named job's inputs along a route that has a `ReduceServer`.
-
-    The partial results of the reduction exist only in memory. No message is therefore recorded as finished until the
-    whole reduction has finished, and a restart sends all the messages again.
-    """
-    inputs = shared.next_inputs()
-    if inputs is None:
-        return
-    input_sequences = [inputs.sequences]
-    ended: dict[int, Ending] = {}
-
-    def next_inputs() -> Inputs | None:
-        later_inputs = shared.next_inputs()
-        input_sequences.append(() if later_inputs is None else later_inputs.sequences)
-        return later_inputs
-
-    segment = Segment(shared, route, options, inputs, next_inputs)
-    segment.run(lambda _, sequences, endings: ended.update(zip(sequences, endings, strict=True)))
-    for ending in segment.emitted:
-        if isinstance(ending, PalmError):
-            raise ending
-    results = [result for ending in segment.emitted for result in results_of(ending)]
-    emitted = [(f"{shared.prefix}reduced.{shared.commits}.{index}", result) for index, result in enumerate(results)]
-    sequences = [sequence for group in input_sequences for sequence in group]
-    shared.record(Progress(sequences, [ended.get(number, ()) for number in sequences], emitted, segment.form))

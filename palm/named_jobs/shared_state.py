@@ -104,6 +104,8 @@ class SharedState:
         """The fencing token of the claim."""
         self.changed = threading.Condition()
         self.error: BaseException | None = None
+        self.late_error: PalmError | None = None
+        """The error to raise once the sinks have written all results."""
         self.is_stopping = False
         self.on_stop: list[Callable[[], None]] = []
         self.threads = Counter[Role]()
@@ -136,6 +138,8 @@ class SharedState:
         self.open_chunks: dict[int, OpenChunk] = {}
         """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}
+        self.postponed: set[int] = set()
+        """The messages whose retries stay queued until this run has ended, and another begins."""
         self.commits = 0
         """The serial number of the last commit whose effects have been applied to this object."""
         self.retries = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from typing import Sequence
 
 
@@ -42,3 +43,23 @@ class UnfinishedMessages:
         del self._sequences[:oldest], self._is_unfinished[:oldest]
         self._first_index += oldest
         return sequences
+
+
+class ReducedMessages:
+    """Like `UnfinishedMessages`, for a reduction. Only its failed messages finish early, so it stores ranges."""
+
+    def __init__(self) -> None:
+        self.next_index = self.span = 0
+        self._first_indexes: list[int] = []
+        self._offsets: list[int] = []
+        """For each range of consecutive messages, the difference between their sequence numbers and their indexes."""
+
+    def add(self, sequences: Sequence[int]) -> None:
+        for index, sequence in enumerate(sequences[:1] if isinstance(sequences, range) else sequences, self.next_index):
+            if not self._offsets or self._offsets[-1] != sequence - index:
+                self._first_indexes.append(index)
+                self._offsets.append(sequence - index)
+        self.next_index = self.span = self.next_index + len(sequences)
+
+    def finish(self, indexes: Sequence[int]) -> list[int]:
+        return [index + self._offsets[bisect_right(self._first_indexes, index) - 1] for index in indexes]

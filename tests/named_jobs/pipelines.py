@@ -54,9 +54,9 @@ class Pipeline:
         return order["items"] if "orders.split" in self.route else [order]
 
 
-def generate(seed: int) -> Pipeline:
+def generate(seed: int, routes: dict[str, list[str]] = ROUTES) -> Pipeline:
     """Each route comes in turn. Every other feature is on in only some jobs, so that none hides another."""
-    rng, route = random.Random(seed), list(ROUTES.values())[seed % len(ROUTES)]
+    rng, route = random.Random(seed), list(routes.values())[seed % len(routes)]
     sources = ["topic"] * 3 + ["generator"] if "windows.add" in route else ["list", "file", "generator", "topic"]
     job = Pipeline(route, rng.choice(sources), rng.sample(SINKS, rng.randint(1, 4)))
     if route[-1] == "windows.add":  # its results are not rows

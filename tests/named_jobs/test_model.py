@@ -2,6 +2,7 @@
 
 Each example runs a generated job under faults. An operator then repairs the functions and tables and retries the
 failures. After both runs, the sinks must hold what a plain loop over the source has written to a database of its own.
+`test_model_of_totals.py` does the same for routes with a reduction.
 
 The rules about values, damaged files and PostgreSQL's errors need other inputs. They are in `tests/connectors`, in
 `test_type_matrix.py`, `test_damaged_files.py` and `test_passing_errors.py`.
@@ -77,6 +78,8 @@ class Collect:
 class Example:
     """Runs one generated job in a simulation, and checks the rules."""
 
+    servers = SERVERS
+
     def __init__(self, sim: Simulation, job: Pipeline) -> None:
         self.sim, self.job, self.collect = sim, job, Collect()
         self.database = f"{sim.folder}/other.db"
@@ -84,7 +87,7 @@ class Example:
         """The number of committed outcomes, about once a second."""
         SEEN[0] = Observed()
         for name in dict.fromkeys(stage.partition(".")[0] for stage in job.route):
-            sim.serve(SERVERS[name], name=name, instances=1 + len(job.orders) % 2)
+            sim.serve(self.servers[name], name=name, instances=1 + len(job.orders) % 2)
         sim.serve(Writer, name="writer")
         self.client, self.operator = sim.async_client(), sim.client(name="operator")
         self.began = sim.now

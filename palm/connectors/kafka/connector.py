@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import threading
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Iterable, Mapping, Protocol
+from typing import TYPE_CHECKING, Any, Iterable, Mapping, Protocol, Sequence
 
 import msgspec
 
@@ -236,6 +236,10 @@ class Kafka(Connector):
         assert self._sink is not None, "a job opens its sinks"
         with self._topic.translating_errors():
             self._sink.write(output)
+
+    def replaces_by_key(self, results: Sequence[bytes]) -> bool:
+        """Internal: return whether the records may have keys of their own, of which compaction keeps the last."""
+        return self._key is not None or any(result.startswith(RECORD_PREFIX) for result in results)
 
     def _open_source(self) -> KafkaSource:
         if self._source is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import groupby, repeat
 from typing import Any, Iterator, NamedTuple, Sequence
@@ -188,6 +188,16 @@ class Table(Connector):
                     self._job.check_owner(journal_tx)
         order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
+    def replaces_by_key(self, results: Sequence[bytes]) -> bool:
+        """Internal: return whether rows are upserted by `key` or by the primary key."""
+        assert self._job is not None, "open() must be called first"
+        if self._key or self._database is None or self.is_in(self._job.journal):
+            return bool(self._key)
+        database = self._database.unconnected()  # the writer's thread may be using the other connection
+        with closing(database), self._translating_errors(), database.transaction() as tx:
+            columns = self._columns(tx)
+        return ID_COLUMN not in columns and any(column.is_primary_key for column in columns.values())
+
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
         try:
@@ -214,6 +224,8 @@ class Table(Connector):
         columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
         raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
         types = _types_by_column(output.types, columns)
+        if self._job.types is not None and rows and len(rows[0]) == 1:
+            self._job.types.warn_of_pairs(self.describe())
         columns = self._widen(tx, columns, rows, types)
         if ID_COLUMN in columns:
             # A source's own ids are unique only within one job, and several jobs may share the table.

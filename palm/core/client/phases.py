@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
 from palm.core.client.reduction_merge import Merge
+from palm.core.effect import ResultKey
 from palm.core.message import Status
 
 DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
@@ -37,6 +38,7 @@ class Emission(NamedTuple):
     payload: bytes
     progress: GroupProgress
     key: bytes
+    result_key: ResultKey | None
 
 
 class Phase:
@@ -69,7 +71,7 @@ class Phase:
         """The merges of partial results that have received all of their answers and are ready for their next step."""
         self.backlog: deque[Emission] = deque()
         """The reduction results that are waiting until flow control allows them to be sent to the rest of the route."""
-        self.origins: dict[int, tuple[GroupProgress, bytes]] = {}
+        self.origins: dict[int, tuple[GroupProgress, bytes, ResultKey | None]] = {}
         """The origin of each reduction result that was sent to the rest of the route. The origin consists of the group
         of input messages that produced the result, and the result's reduction key.
         """
@@ -91,8 +93,8 @@ class Phase:
         """
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
-            payload, progress, key = self.backlog.popleft()
-            self.origins[first + len(payloads)] = progress, key
+            payload, progress, key, result_key = self.backlog.popleft()
+            self.origins[first + len(payloads)] = progress, key, result_key
             payloads.append(payload)
         return payloads
 

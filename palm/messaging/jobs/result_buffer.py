@@ -11,6 +11,7 @@ from collections.abc import Callable
 from itertools import accumulate, pairwise
 from typing import Any, Sequence
 
+from palm.core.effect import ResultKey
 from palm.core.message import Payload, Status, results_bytes
 from palm.core.route import Route
 from palm.errors import MessageFailed, PalmError
@@ -33,6 +34,9 @@ class ReducedIndexes(list[int]):
     """A list of sequence numbers. If a batch's sequence numbers have this type, the batch holds the results of a
     reduction instead of the results of individual messages.
     """
+
+    keys: Sequence[ResultKey | None] | None = None
+    """See `Deliver.result_keys`."""
 
 
 def endings_of(chunk: Chunk, route: Route) -> list[Ending]:

@@ -400,6 +400,7 @@ class JobRunner:
             ]
         if outcomes.emitted:
             sequences = ReducedIndexes(sequences)
+            sequences.keys = outcomes.result_keys
         elif self.reduces:
             self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)

@@ -1,0 +1,171 @@
+"""Sends a named job's messages along a route with a reduction, and commits the results.
+
+Partial results exist only in memory, so a run reduces all unfinished messages together, in one *pass*. Its messages
+finish once every key has a result. If some keys fail, the results of the others are committed, but the messages stay
+unfinished. The next run reduces them again, and commits only the keys that are missing.
+
+Messages that have failed and are retried form a later pass, whose results cover only those messages. It is refused if
+they could replace the totals of an earlier pass in a keyed sink.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Sequence
+
+import msgspec
+
+from palm.core.effect import ResultKey
+from palm.core.kinds import kind_named
+from palm.core.message import Instance
+from palm.core.route import Route
+from palm.errors import BadRequest, PalmError
+from palm.named_jobs.connector import Connector, Sink
+from palm.named_jobs.job_types import REDUCTION_STAGE
+from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.progress import Ending, Progress
+from palm.named_jobs.records import load_unfinished, pack, results_of
+from palm.named_jobs.rejections import save_failed_results
+from palm.named_jobs.sender import Segment, SendOptions
+from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.streams.tables import StateTable
+from palm.named_jobs.unfinished import ReducedMessages
+from palm.ports.journal import Transaction
+
+_HISTORY_KEY = (0, b"")
+
+
+class _History(msgspec.Struct):
+    """The record that a pass with failures leaves for later runs. Its keys are bytes or strings."""
+
+    earlier_keys: set[Any] | None
+    """The keys of the passes that have ended, or None if they are unknown."""
+    kept: set[tuple[int, Any]] = set()
+    """The `ResultKey` of each result that the unfinished pass has committed."""
+    failed_messages: set[int] = set()
+    """The messages that have failed in the unfinished pass. Their retries wait for the next."""
+
+
+class ReductionSender:
+    """Runs one pass. Create it before the reader starts. `instances` has one instance for each stage of the route."""
+
+    def __init__(
+        self,
+        shared: SharedState,
+        job: JobInfo,
+        route: Route,
+        instances: Sequence[Instance],
+        sinks: Sequence[Sink],
+    ) -> None:
+        self._shared = shared
+        self._job = job
+        self._route = route
+        self._instances = instances
+        self._sinks = sinks
+        self._states = StateTable(job.id, REDUCTION_STAGE)
+        self._history = shared.transact(self._load_history, read_only=True)
+        shared.postponed = self._history.failed_messages
+
+    def run(self, options: SendOptions) -> None:
+        shared = self._shared
+        inputs = shared.next_inputs()
+        if inputs is None:
+            return
+        failures: dict[int, Ending] = {}
+        segment = Segment(shared, self._route, options, inputs, shared.next_inputs, reduced=ReducedMessages())
+        segment.run(lambda _, sequences, endings: failures.update(zip(sequences, endings, strict=True)))
+
+        emitted = zip(segment.emitted_keys, segment.emitted, strict=True)
+        new = [(key, ending) for key, ending in emitted if key not in self._history.kept]
+        errors = [(key, ending) for key, ending in new if isinstance(ending, PalmError)]
+        kept = [(key, ending) for key, ending in new if key is not None and not isinstance(ending, PalmError)]
+        results = [result for _, ending in kept for result in results_of(ending)]
+        prefix = f"{shared.prefix}reduced.{shared.commits}"
+        failed_results = [(f"{prefix}.failed.{index}", error) for index, (_, error) in enumerate(errors)]
+
+        # A failure without a key has spoilt many results. Groups would begin elsewhere without the failed messages.
+        would_regroup = bool(failures) and any(instance.every for instance in self._instances)
+        if errors and (not kept or would_regroup or any(key is None for key, _ in errors)):
+            shared.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
+            shared.flush()
+            raise errors[0][1]
+        if len(failures) < len(shared.retrying) and self._would_replace(segment.emitted_keys, results):
+            self._refuse_retry(failures)
+            return
+
+        history = self._next_history([key for key, _ in kept], failures, has_ended=not errors)
+        endings = failures if errors else dict.fromkeys(shared.retrying, ()) | failures
+        chunks = {} if errors else {start: len(chunk.ids) for start, chunk in shared.open_chunks.items()}
+
+        def write(tx: Transaction) -> None:
+            save_failed_results(tx, self._job.id, failed_results)
+            self._states.save(tx, [(*_HISTORY_KEY, history)])
+            for start, count in chunks.items():
+                self._close_chunk(tx, range(start, start + count), failures)
+
+        named_results = [(f"{prefix}.{index}", result) for index, result in enumerate(results)]
+        shared.record(Progress(list(endings), list(endings.values()), named_results, segment.form, write))
+        shared.flush()
+        if errors:
+            shared.late_error = errors[0][1]
+        else:
+            with shared.changed:
+                shared.open_chunks.clear()
+            shared.record(Progress())  # the commit lets the reader acknowledge the source
+
+    def _close_chunk(self, tx: Transaction, sequences: range, failures: dict[int, Ending]) -> None:
+        """Store a chunk's unfinished messages as delivered. A `Progress` would need memory for all chunks at once."""
+        job, start = self._job.id, sequences.start
+        delivered = [sequence for sequence in load_unfinished(tx, job, sequences) if sequence not in failures]
+        row = [job, start, self._shared.commits + 1, pack((delivered, [()] * len(delivered)))]
+        tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", row)
+        tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [job, start])
+        tx.execute("UPDATE palm_jobs SET delivered = delivered + ? WHERE id = ?", [len(delivered), job])
+
+    # -- the history --------------------------------------------------------------------------------------------------
+
+    def _load_history(self, tx: Transaction) -> _History:
+        if stored := self._states.load(tx, [_HISTORY_KEY]).get(_HISTORY_KEY):
+            return msgspec.msgpack.decode(stored, type=_History)
+        return _History(None if self._job.ledger.delivered else set())  # releases up to 0.6.0 store no keys
+
+    def _next_history(self, keys: list[ResultKey], failures: dict[int, Ending], *, has_ended: bool) -> bytes | None:
+        """Return the encoded history once the results for `keys` are committed, or None if no run will need it."""
+        history = self._history
+        failed_messages = history.failed_messages | failures.keys()
+        if has_ended and not failed_messages:
+            return None
+        kept = history.kept.union(keys)
+        if not has_ended:
+            return pack(_History(history.earlier_keys, kept, failed_messages))
+        if history.earlier_keys is None:
+            return None
+        return pack(_History(history.earlier_keys.union(key for _, key in kept)))
+
+    # -- retries ------------------------------------------------------------------------------------------------------
+
+    def _would_replace(self, keys: Sequence[ResultKey | None], results: Sequence[bytes]) -> bool:
+        """Whether a keyed sink may already have a total to which this pass's messages belong."""
+        if not self._job.ledger.delivered:
+            return False
+        earlier_keys = self._history.earlier_keys
+        reducers = [instance for instance in self._instances if kind_named(instance.kind).reduces]
+        # `finish` can drop a key, and a second reduction has other keys than the first.
+        shows_all_keys = len(reducers) == 1 and not any(
+            stage.function in instance.finishes for stage, instance in zip(self._route, self._instances, strict=True)
+        )
+        if shows_all_keys and earlier_keys is not None and earlier_keys.isdisjoint(key[1] for key in keys if key):
+            return False
+        sinks = [sink for sink in self._sinks if isinstance(sink, Connector)]
+        return any(self._shared.retry(partial(sink.replaces_by_key, results)) for sink in sinks)
+
+    def _refuse_retry(self, failures: dict[int, Ending]) -> None:
+        shared = self._shared
+        shared.late_error = refusal = BadRequest(
+            f"the failed messages of the job {shared.name!r} cannot be retried, because their totals would replace "
+            "those of the other messages in a keyed sink: delete the job with `palm jobs delete` or "
+            f"client.named_jobs.delete({shared.name!r}), and run it again"
+        )
+        sequences = list(shared.retrying)
+        endings = [failures.get(sequence, refusal) for sequence in sequences]
+        shared.record(Progress(sequences, endings, write=lambda tx: save_failed_results(tx, self._job.id, [])))
