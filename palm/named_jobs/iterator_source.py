@@ -3,6 +3,12 @@
 A generator may block for any length of time between two items, and may hold a connection that works on only one thread.
 It therefore gets a thread of its own, on which it is skipped, read and closed. That thread puts each item in a buffer
 at once, and `read` takes whatever is there.
+
+The two threads wait for each other in three steps, all under the lock `SharedState.changed`:
+
+1. `start` waits until the iterator's thread has skipped what earlier runs have read (`_has_skipped`).
+2. That thread waits for the first `read` (`_is_wanted`), so that a run that fails to start uses up no item.
+3. It then fills the buffer, and waits whenever that is full, until the items end (`_has_ended`) or raise (`_error`).
 """
 
 from __future__ import annotations
@@ -38,6 +44,7 @@ class IterableSource(Connector):
     def __init__(self, items: Iterable[Any]) -> None:
         self._items = items
         self._count = self._checksum = 0
+        """The position after the last item that was skipped or put in the buffer."""
         self._buffer: list[Any] = []
         self._buffer_bytes = 0
         self._error: Exception | None = None
@@ -48,9 +55,11 @@ class IterableSource(Connector):
 
     def check_finished(self, position: list[int] | None) -> None:
         """Raise JobChanged unless the iterable has exactly the items that a finished job has read."""
-        if not self._has_ended:
-            with self._iterating() as iterator:
-                self._skip(iterator, position, is_end=True)
+        if self._has_ended:
+            return
+        with self._iterating() as iterator:
+            self._skip(iterator, position, expects_end=True)
+        self._has_ended = True
 
     def start(self, shared: SharedState, position: list[int] | None, is_read: bool) -> None:
         """Start the iterator's thread, and wait until it has skipped the items that earlier runs have read. If those
@@ -64,6 +73,7 @@ class IterableSource(Connector):
         shared.wait(lambda: self._has_skipped)
 
     def read(self, position: list[int] | None) -> Batch | None:
+        """Return the buffered items, an empty batch if none has come for a while, or None after the last item."""
         shared = self._shared
         with shared.changed:
             if not self._is_wanted:
@@ -71,14 +81,18 @@ class IterableSource(Connector):
                 shared.changed.notify_all()
             shared.wait(lambda: self._buffer or self._is_over, IDLE_WAIT_S)
             shared.wait(lambda: self._is_full or self._is_over, BATCH_WAIT_S)
-            if self._is_full:
-                shared.changed.notify_all()
-            items, self._buffer, self._buffer_bytes = self._buffer, [], 0
-            if items:
-                return Batch(items, [self._count, self._checksum])
+            if self._buffer:
+                return self._take_buffer()
             if self._error is not None:  # only now, so that the earlier items are not lost
                 raise self._error
             return None if self._has_ended else Batch([], position)
+
+    def _take_buffer(self) -> Batch:
+        if self._is_full:  # the iterator's thread is waiting for room
+            self._shared.changed.notify_all()
+        items = self._buffer
+        self._buffer, self._buffer_bytes = [], 0
+        return Batch(items, [self._count, self._checksum])
 
     def ack(self, position: list[int]) -> None:
         """Do nothing, because a restarted job iterates from the beginning."""
@@ -96,11 +110,12 @@ class IterableSource(Connector):
     def _iterate(self, position: list[int] | None) -> None:
         shared = self._shared
         with self._iterating() as iterator:
-            self._skip(iterator, position, is_end=False)
+            self._skip(iterator, position, expects_end=False)
+            self._has_ended = False
             with shared.changed:
                 self._has_skipped = True
                 shared.changed.notify_all()
-            shared.wait(lambda: self._is_wanted)  # a run that fails to start must not use up any item
+            shared.wait(lambda: self._is_wanted)
             try:
                 self._fill_buffer(iterator)
             except Exception as error:  # raised by `read`
@@ -112,37 +127,44 @@ class IterableSource(Connector):
     def _fill_buffer(self, iterator: Iterator[Any]) -> None:
         shared = self._shared
         for item in iterator:
-            record, payload = (item, item) if type(item) is bytes else _snapshot_of(item)
+            record = payload = item
+            if type(item) is not bytes:  # it may be mutable
+                record, payload = _snapshot_of(item)
             with shared.changed:
-                self._add(payload)
+                self._advance_position(payload)
                 self._buffer.append(record)
                 self._buffer_bytes += len(payload)
+                # `read` waits only for the first item and for a full buffer. Waking it for each item would be slow.
                 if len(self._buffer) == 1 or self._is_full or shared.is_stopping:
                     shared.changed.notify_all()
-                    shared.wait(lambda: not self._is_full)
+                    shared.wait(lambda: not self._is_full)  # raises if the job is stopping
 
     @contextmanager
     def _iterating(self) -> Iterator[Iterator[Any]]:
+        """Yield an iterator of the items, and close it on this thread if it is a generator that was left midway."""
         iterator = iter(self._items)
         try:
             yield iterator
         finally:
-            # The garbage collector would run its `finally` blocks on any thread. One that has not begun is still good.
+            # The garbage collector would run its `finally` blocks on any thread. A generator that has not begun stays
+            # open, so that the caller can pass it to another run.
             if inspect.isgenerator(iterator) and inspect.getgeneratorstate(iterator) == inspect.GEN_SUSPENDED:
                 iterator.close()
 
-    def _skip(self, iterator: Iterator[Any], position: list[int] | None, *, is_end: bool) -> None:
+    def _skip(self, iterator: Iterator[Any], position: list[int] | None, *, expects_end: bool) -> None:
+        """Read up to `position`. Raises JobChanged if the items differ, or go on although `expects_end`."""
         count, checksum = position or (0, 0)
         self._count = self._checksum = 0
-        for item in islice(iterator, count + is_end):
-            self._add(item if type(item) is bytes else _snapshot_of(item)[1])
+        limit = count + 1 if expects_end else count  # an extra item makes the counts differ
+        for item in islice(iterator, limit):
+            self._advance_position(item if type(item) is bytes else _snapshot_of(item)[1])
         if (self._count, self._checksum) != (count, checksum):
             raise JobChanged(f"the first {count} items of the iterator differ from those that the job already read")
-        self._has_ended = is_end
 
-    def _add(self, payload: bytes) -> None:
+    def _advance_position(self, payload: bytes) -> None:
         self._count += 1
-        self._checksum = zlib.crc32(payload, self._checksum + len(payload) & 0xFFFFFFFF)
+        # The length counts too, so that "ab", "c" differs from "a", "bc". Journals store this checksum.
+        self._checksum = zlib.crc32(payload, (self._checksum + len(payload)) & 0xFFFFFFFF)
 
 
 def _snapshot_of(item: Any) -> tuple[Snapshot | Unreadable, bytes]:
@@ -150,4 +172,6 @@ def _snapshot_of(item: Any) -> tuple[Snapshot | Unreadable, bytes]:
     [payload], type_code, reasons = encode_payloads([item], PAYLOAD_CEILING_BYTES)
     if reasons:
         return Unreadable(reasons[0], payload), remove_marks(payload)
-    return Snapshot(item.copy() if type(item) is dict else item, payload, type_code), remove_marks(payload)
+    if type(item) is dict:  # a generator may refill one dict for every row
+        item = item.copy()
+    return Snapshot(item, payload, type_code), remove_marks(payload)

@@ -32,7 +32,7 @@ class PairField:
         self.hint = hint
         self.scalars = set() if is_pickled else _scalars_of(hint)
         """The types of which a plain type consists. The set is empty for any other type."""
-        self.codec = PICKLE if is_pickled else _UNTYPED if hint is Any else json_codec_of(hint, "state")
+        self.codec = PICKLE if is_pickled else _json_codec(hint)
         self._name = name
 
     def is_plain(self, column: Sequence[Any]) -> bool:
@@ -57,6 +57,7 @@ class PairField:
         return copy, encoded
 
     def copy(self, value: Any) -> Any:
+        """Return only the copy that `round_trip` makes."""
         return self.round_trip(value)[0]
 
     def to_plain(self, column: list[Any], *, was_yielded: bool) -> list[Any]:
@@ -66,33 +67,51 @@ class PairField:
         if self.is_plain(column):
             return column
         copies = list(map(self.copy, column))
+        if was_yielded:
+            self._check_immutable(column)
+        return copies
+
+    def _check_immutable(self, column: list[Any]) -> None:
         try:
-            if was_yielded:
-                hash(tuple(column))
+            hash(tuple(column))  # looks inside nested tuples
         except (TypeError, ValueError) as error:  # a bytearray, or a memoryview of one
             raise BadPair(f"yielded a mutable buffer in a {self._name}: convert it with bytes()") from error
-        return copies
+
+
+def _json_codec(hint: Any) -> ValueCodec:
+    return _UNTYPED if hint is Any else json_codec_of(hint, "state")
 
 
 def _scalars_of(hint: Any) -> set[type]:
+    """Return the scalar types in a plain hint, and an empty set for any other hint."""
     if get_origin(hint) is not tuple:
         return {hint} if hint in _SCALARS else set()
-    items = [_scalars_of(item) for item in get_args(hint)]
-    return set().union(*items) if all(items) else set()
+    scalars_by_item = [_scalars_of(item) for item in get_args(hint)]
+    if not all(scalars_by_item):  # one item that is not plain decides for the tuple
+        return set()
+    return set().union(*scalars_by_item)
 
 
 def _has_type(column: Sequence[Any], hint: Any) -> bool:
-    items = getattr(hint, "__args__", ())  # `get_args` takes longer than checking a short column
-    if not set(map(type, column)) <= {tuple if items else hint}:
+    """Whether all values have exactly the types of a plain hint, and can be encoded. A subclass does not count."""
+    item_hints = getattr(hint, "__args__", ())  # `get_args` takes longer than checking a short column
+    expected_type = tuple if item_hints else hint
+    if not set(map(type, column)) <= {expected_type}:
         return False
-    if items and column:
-        return set(map(len, column)) == {len(items)} and all(map(_has_type, zip(*column, strict=True), items))
-    if hint is float:
+    if item_hints and column:
+        if set(map(len, column)) != {len(item_hints)}:
+            return False
+        item_columns = zip(*column, strict=True)
+        return all(map(_has_type, item_columns, item_hints))
+    if hint is bytes:
+        return True
+    if hint is float:  # JSON has no NaN or infinity
         return all(map(isfinite, column))
     try:
-        return hint is bytes or bool(msgspec.json.encode(column))
+        msgspec.json.encode(column)
     except ValueError:  # a string with a lone surrogate, or an integer with thousands of digits
         return False
+    return True
 
 
 def _are_equal(copy: Any, value: Any) -> bool:
@@ -111,7 +130,7 @@ def _are_equal(copy: Any, value: Any) -> bool:
 
 
 def _encode_untyped(value: Any) -> bytes:
-    if type(value) is bytes:
+    if type(value) is bytes:  # without a hint, only the mark tells the decoder that this is not a string
         return msgspec.json.encode(value) + marks.BASE64
     return encode_marked(value, "state")
 

@@ -35,6 +35,12 @@ PAUSE_NS = 5_000_000
 ARRIVAL_SHARE = 0.05
 """The longest wait for a client to pause, as a share of the limit on a span."""
 
+GAP_DIVISOR = 8
+"""A long transfer has longer gaps, so a pause must also last for an eighth of the time that the transfer has taken."""
+
+DEADLINE_DIVISOR = 4
+"""A span is planned to take at most a quarter of the time until its messages expire, in case they are slower."""
+
 
 class SpanPlanner:
     """Measures how long messages take, and sizes the spans so that all workers finish at about the same time.
@@ -54,24 +60,33 @@ class SpanPlanner:
         if head.header.form == PayloadForm.TABLES:  # merges gain nothing from running together
             return 0
         last_at = self._queue.units_of(head.header)[-1].queued_at
-        paused_at = last_at + max(PAUSE_NS, (last_at - head.queued_at) // 8)  # a long transfer has longer gaps
+        transfer_ns = last_at - head.queued_at
+        paused_at = last_at + max(PAUSE_NS, transfer_ns // GAP_DIVISOR)
+        # A client that never pauses must not hold its job up.
         span_ns = _within_deadline(self._max_span_ns, head, head.queued_at)
-        return min(paused_at, head.queued_at + int(ARRIVAL_SHARE * span_ns))
+        latest_at = head.queued_at + int(ARRIVAL_SHARE * span_ns)
+        return min(paused_at, latest_at)
 
     def start_span(self, worker: Worker, head: WorkUnit, now: int) -> int:
         """Return how many of a job's queued messages, starting with `head`, to give to an idle worker."""
-        flow, queued = head.flow, sum(unit.unfinished for unit in self._queue.units_of(head.header))
-        active = [other for other in self._workers if other.is_active]
-        running = sum(self._remaining(other, flow, now) for other in active)
-        span_ns = SHORT_SPAN_NS if self._is_other_job_waiting(head.header) else self._max_span_ns
-        span_ns = _within_deadline(span_ns, head, now)
-        count = 1  # if the time for a message is unknown, this span measures it
-        if message_ns := self._message_ns.get((flow, head.header.form)):
-            share = ceil((queued + running) / len(active))
-            count = max(1, min(queued, share, int(span_ns / message_ns)))
-        finished = worker.destination.windows[flow].finished_total
-        worker.spans[flow] = AssignedSpan(head.header, now, finished, can_recall=count > 1)
+        count = self._span_length(head, now)
+        finished_before = worker.destination.windows[head.flow].finished_total
+        worker.spans[head.flow] = AssignedSpan(head.header, now, finished_before, can_recall=count > 1)
         return count
+
+    def _span_length(self, head: WorkUnit, now: int) -> int:
+        active = [worker for worker in self._workers if worker.is_active]
+        # This comes first, because it also measures the spans that have finished.
+        running = sum(self._remaining(worker, head.flow, now) for worker in active)
+        message_ns = self._message_ns.get((head.flow, head.header.form))
+        if not message_ns:  # the new span will measure it
+            return 1
+
+        queued = sum(unit.unfinished for unit in self._queue.units_of(head.header))
+        fair_share = ceil((queued + running) / len(active))
+        span_ns = SHORT_SPAN_NS if self._is_other_job_waiting(head.header) else self._max_span_ns
+        count_in_time = int(_within_deadline(span_ns, head, now) / message_ns)
+        return max(1, min(queued, fair_share, count_in_time))
 
     def _is_other_job_waiting(self, header: Header) -> bool:
         """Whether the queue has messages of another job. Merges of the same client are probably part of this one."""
@@ -86,18 +101,22 @@ class SpanPlanner:
         span = worker.spans.get(flow)
         if span is None:
             return 0
-        window, kind = worker.destination.windows[flow], (flow, span.header.form)
-        if window.in_flight:
-            return max(0, window.in_flight - (now - span.started_at) / self._message_ns.get(kind, SHORT_SPAN_NS))
-        self._end_span(worker, flow)
-        return 0
+        in_flight = worker.destination.windows[flow].in_flight
+        if not in_flight:
+            self._end_span(worker, flow)
+            return 0
+        # The worker reports nothing during a span, so its progress is estimated from the time.
+        message_ns = self._message_ns.get((flow, span.header.form), SHORT_SPAN_NS)
+        mapped = (now - span.started_at) / message_ns
+        return max(0, in_flight - mapped)
 
     def _end_span(self, worker: Worker, flow: int) -> None:
         """Forget a worker's span, and measure it if all of its messages have finished."""
         span, window = worker.spans.pop(flow), worker.destination.windows[flow]
         finished = window.finished_total - span.finished_before
         if finished and not window.in_flight:
-            self._message_ns[flow, span.header.form] = max(1, window.progress_at - span.started_at) / finished
+            took_ns = max(1, window.progress_at - span.started_at)
+            self._message_ns[flow, span.header.form] = took_ns / finished
 
     def drop_job(self, job: JobId) -> None:
         """Forget the spans of a job that has ended. Only their measurements are kept, for later jobs."""
@@ -111,7 +130,9 @@ class SpanPlanner:
         recalls: list[tuple[Peer, int]] = []
         for worker in self._workers:
             for flow, span in worker.spans.items():
-                if span.can_recall and worker.destination.windows[flow].in_flight and self._should_end(span, now):
+                if not span.can_recall or not worker.destination.windows[flow].in_flight:
+                    continue
+                if self._should_end(span, now):
                     span.can_recall = False
                     recalls.append((worker.destination.peer, flow))
         return recalls
@@ -130,4 +151,6 @@ class SpanPlanner:
 
 def _within_deadline(span_ns: int, head: WorkUnit, now: int) -> int:
     """Shorten a span, so that its messages would not expire even if they were much slower than planned."""
-    return span_ns if head.expires is None else min(span_ns, (head.expires - now) // 4)
+    if head.expires is None:
+        return span_ns
+    return min(span_ns, (head.expires - now) // DEADLINE_DIVISOR)

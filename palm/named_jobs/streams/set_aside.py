@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from functools import cache, partial
-from itertools import repeat
 from typing import Any, NamedTuple, Sequence
 
 from palm.errors import LateEvent, MessageFailed, PalmError
@@ -26,6 +25,8 @@ IS_POSTPONED = 2
 
 _COUNTED_WINDOWS = "_counted_windows"
 """The attribute of a failed replay's error that holds `Events.counted`. It is stored with the error."""
+
+_RESULT_NOT_KEPT = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
 
 
 class SetAside(NamedTuple):
@@ -56,33 +57,42 @@ class _StoredEvent(NamedTuple):
 
 
 def set_aside_in(events: Events, stage: int) -> list[SetAside]:
+    """Return the events that have failed or were postponed at a stage."""
     if events.errors.count(None) == len(events):
         return []
-    for error, counted in zip(events.errors, events.counted, strict=True):
+    found = []
+    for index, error in enumerate(events.errors):
+        if error is None:
+            continue
+        event = SetAside(
+            stage, events.sequences[index], events.id_at(index), events.payloads[index], error, events.ranks[index]
+        )
         # If a replay fails, its retry must not add the event again to the windows that have it.
-        if counted and error is not None and error not in (POSTPONED, POSTPONED_COUNTED):
-            vars(error)[_COUNTED_WINDOWS] = counted
-    return [
-        SetAside(stage, events.sequences[n], events.id_at(n), events.payloads[n], error, events.ranks[n])
-        for n, error in enumerate(events.errors)
-        if error is not None
-    ]
+        if events.counted[index] and not event.is_postponed:
+            vars(error)[_COUNTED_WINDOWS] = events.counted[index]
+        found.append(event)
+    return found
 
 
 def save_set_aside(tx: Transaction, job: int, events: list[SetAside]) -> None:
-    rows, ranks, packed = [], dict[Name, list[int]](), cache(pack_error)
+    """Store the events, and the ranks that their retries will need."""
+    if not events:
+        return
+    rows = []
+    ranks: dict[Name, list[int]] = {}
+    pack_once = cache(pack_error)  # many events may share one error
     for event in events:
         is_late = isinstance(event.error, LateEvent) and not event.is_postponed
-        flags = int(is_late), IS_POSTPONED if event.is_postponed else 0
+        is_queued = IS_POSTPONED if event.is_postponed else 0
         id = escape_for_storage(event.id)
-        rows.append((job, event.sequence, event.stage, *flags, id, event.payload, packed(event.error)))
+        packed_error = pack_once(event.error)
+        rows.append((job, event.sequence, event.stage, int(is_late), is_queued, id, event.payload, packed_error))
         # A postponed event resumes before any newer one, so it can get a new rank. A window cannot be retried.
         if event.rank is not None and event.sequence is not None and not event.is_postponed:
             ranks[event.sequence, id] = [event.rank]
-    if rows:
-        columns = "job, sequence, stage, is_late, is_queued, id, payload, error"
-        tx.executemany(f"INSERT INTO palm_stream_failures ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
-        save_ranks(tx, job, ranks)
+    columns = "job, sequence, stage, is_late, is_queued, id, payload, error"
+    tx.executemany(f"INSERT INTO palm_stream_failures ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
+    save_ranks(tx, job, ranks)
 
 
 def resume(
@@ -96,39 +106,56 @@ def resume(
     """
     sequences: list[Any] = batch.sequences
     index_of = {sequence: index for index, sequence in enumerate(sequences) if sequence < first_new}
-    job.shared.flush()
+    job.shared.flush()  # an earlier batch's rows may not be committed yet
     rows = [row for row in job.read(partial(_load_rows, job.id, list(index_of))) if row.sequence in index_of]
     rejected = job.read(partial(load_rejected_messages, job.id, list(index_of)))
-    names = [(row.sequence, row.id) for row in rows] + [(number, batch.id_at(index_of[number])) for number in rejected]
+    rejected_ids = {sequence: batch.id_at(index_of[sequence]) for sequence in rejected}
+    names = [(row.sequence, row.id) for row in rows] + list(rejected_ids.items())
     ranks = job.read(lambda tx: load_ranks(tx, job.id, names)) if is_retry else {}
 
-    text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
     without_rows = index_of.keys() - rejected.keys() - {row.sequence for row in rows}
-    errors: dict[int, PalmError] = {sequence: MessageFailed(text) for sequence in without_rows}
-    events_by_stage, from_start, numbers = defaultdict[int, Events](Events), set(), []
+    errors: dict[int, PalmError] = {sequence: MessageFailed(_RESULT_NOT_KEPT) for sequence in without_rows}
+
+    # Results that a sink has rejected have passed every stage, and go straight to the sinks.
+    events_by_stage = defaultdict[int, Events](Events)
     for sequence, results in rejected.items():
-        count, id = len(results), batch.id_at(index_of[sequence])
-        own = [*ranks.get((sequence, id), ()), *repeat(OLDEST, count)][:count]
-        events_by_stage[len(job.route)].add([sequence] * count, [id] * count, results, ranks=own)
-    for number, sequence, stage, id, payload, packed, is_queued in rows:
-        error = unpack_error(packed)
-        # A late event waits for a replay, and the failed part of a postponed message waits for a retry.
-        if not is_queued and (isinstance(error, LateEvent) or not is_retry):
-            errors.setdefault(sequence, error)
+        id, count = rejected_ids[sequence], len(results)
+        stored_ranks = ranks.get((sequence, id), [])
+        padded_ranks = (stored_ranks + [OLDEST] * count)[:count]
+        events_by_stage[len(job.route)].add([sequence] * count, [id] * count, results, ranks=padded_ranks)
+
+    resumed_rows = []
+    from_start = set()
+    for row in rows:
+        error = unpack_error(row.packed_error)
+        if not _is_due(row, error, is_retry=is_retry):
+            errors.setdefault(row.sequence, error)
             continue
-        numbers.append((number,))
-        counted = _windows_counted_in(error)
-        if stage:
-            rank = ranks.get((sequence, id), [])[:1] if stage >= ranked_from else []
-            record = batch.records[index_of[sequence]]
-            events_by_stage[stage].add([sequence], [id], [payload], [record], counted=counted, ranks=rank)
-        else:
-            batch.counted[index_of[sequence]] = counted
-            from_start.add(sequence)
-    events_by_stage[0] = batch.select(where([one not in index_of or one in from_start for one in sequences]))
-    changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
+        resumed_rows.append((row.number,))
+        index, counted = index_of[row.sequence], _windows_counted_in(error)
+        if row.stage == 0:  # the batch itself has this event
+            batch.counted[index] = counted
+            from_start.add(row.sequence)
+            continue
+        rank = ranks.get((row.sequence, row.id), [])[:1] if row.stage >= ranked_from else []
+        events_by_stage[row.stage].add(
+            [row.sequence], [row.id], [row.payload], [batch.records[index]], counted=counted, ranks=rank
+        )
+
+    is_at_first_stage = [sequence not in index_of or sequence in from_start for sequence in sequences]
+    events_by_stage[0] = batch.select(where(is_at_first_stage))
+    changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", resumed_rows))
     changes.writes.append(partial(forget_rejected_messages, job.id, list(rejected)))
     return events_by_stage, errors
+
+
+def _is_due(row: _StoredEvent, error: PalmError, *, is_retry: bool) -> bool:
+    """Whether a stored event resumes with its message."""
+    if row.is_queued:  # it was postponed, or is late and is being replayed
+        return True
+    if isinstance(error, LateEvent):  # it waits for a replay
+        return False
+    return is_retry  # otherwise only a postponed part of its message is resuming
 
 
 def _load_rows(job: int, sequences: Sequence[int], tx: Transaction) -> list[_StoredEvent]:
@@ -144,5 +171,6 @@ def _windows_counted_in(error: PalmError) -> int | None:
     """Return the value of `Events.counted` with which an event resumes. The journal has it only in the error."""
     if not isinstance(error, LateEvent):
         return vars(error).get(_COUNTED_WINDOWS)
+    # Every release puts the number only in the text of a late event's error.
     match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
     return int(match[1]) if match else 0

@@ -3,6 +3,12 @@
 A reduction must give the same result wherever its tables are cut, so the reduce function must not be able to tell a
 value that has stayed in memory from one that has been in a table. Each mutable value is therefore copied through its
 codec when `map` produces it. From then on only the fold refers to it, and the function may change it in place.
+
+A worker does two things with a table. `add` and `encode_partials` build one from messages, and `merge` combines those
+that other workers have built. If `map` raises, its message fails. If the reduce function raises, only its key fails,
+because either argument may be the bad one.
+
+The loops run once for each pair, so they call the reduce function directly, and leave only failures to helpers.
 """
 
 from __future__ import annotations
@@ -18,7 +24,7 @@ from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, UserC
 from palm.core.reduction.tables import Table
 from palm.errors import BadFrame
 from palm.payloads.pair_field import PairField
-from palm.payloads.pairs import PairCodec
+from palm.payloads.pairs import MappedPairs, PairCodec
 from palm.runtime.user_code.queues.map_encoding import KeyFailed, TableEncoder, refusal_for
 from palm.wire.columns import Ranks, decode_columns, has_columns
 from palm.wire.fold import decode_tables
@@ -60,26 +66,30 @@ class MapFolding:
         """Add all payloads of a message. Raises `UserCodeError`, and adds none of them, if `map` fails."""
         try:
             is_interruptible = True  # see `signal_guard`
-            read = self._codec.read(self._map(payloads[0])) if len(payloads) == 1 else self._read_each(payloads)
+            mapped = self._codec.read(self._map(payloads[0])) if len(payloads) == 1 else self._map_parts(payloads)
             is_interruptible = False  # noqa: F841  # read from the stack
         except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
             raise
         except BaseException as error:  # anything else that user code raises fails the message
             raise UserCodeError(None, refusal_for(error)) from error
-        keys, values, key_bytes, value_bytes = read
+
+        keys, values, key_bytes, value_bytes = mapped
         partial = self._partial_for(sequence, len(keys), key_bytes + value_bytes)
-        key_count = len(partial.values)
+        count_before = len(partial.values)
         self._fold(partial, keys, values, failed)
-        new_count = len(partial.values) - key_count
+
+        # Every value may make the table grow, but a key does so only the first time.
+        partial.size_bytes += value_bytes
+        new_count = len(partial.values) - count_before
         if new_count == len(keys):
             partial.size_bytes += key_bytes
         elif new_count:
-            partial.size_bytes += self._codec.size_of(list(islice(reversed(partial.values), new_count)))
-        partial.size_bytes += value_bytes
+            new_keys = list(islice(reversed(partial.values), new_count))  # a dict adds them at its end
+            partial.size_bytes += self._codec.size_of(new_keys)
         partial.count += 1
         partial.encoded = None
 
-    def _read_each(self, payloads: Sequence[bytes]) -> tuple[list[Any], list[Any], int, int]:
+    def _map_parts(self, payloads: Sequence[bytes]) -> MappedPairs:
         """Map the parts of a message, and join what `PairCodec.read` returns for them."""
         keys: list[Any] = []
         values: list[Any] = []
@@ -93,9 +103,11 @@ class MapFolding:
         return keys, values, key_bytes, value_bytes
 
     def _partial_for(self, sequence: int, key_count: int, size_bytes: int) -> PartialResult:
-        if self.partials:
+        """Return the partial result for a message's pairs, which is the latest one if it can take them."""
+        starts_group = self._every and sequence % self._every == 0
+        if self.partials and not starts_group:
             last = self.partials[-1]
-            is_next = sequence == last.first + last.count and not (self._every and sequence % self._every == 0)
+            is_next = sequence == last.first + last.count
             has_room = len(last.values) + key_count <= MAX_KEYS and last.size_bytes + size_bytes <= MAX_TABLE_BYTES
             if is_next and has_room and last.count < MAX_SPAN:
                 return last
@@ -103,30 +115,35 @@ class MapFolding:
         return self.partials[-1]
 
     def _fold(self, partial: PartialResult, keys: list[Any], values: list[Any], failed: KeyFailed) -> None:
+        """Combine each value with the one that the table already has for its key."""
         table, function, missing = partial.values, self._function, _MISSING
         pairs = zip(keys, values)  # noqa: B905  # `strict` takes as long as folding a pair
         for key, value in pairs:
-            if (before := table.get(key, missing)) is not missing:
-                try:
-                    is_interruptible = True  # see `signal_guard`
-                    combined = function(before, value)
-                    table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
-                    is_interruptible = False
-                except KeyboardInterrupt:  # as in `add`
-                    raise
-                except BaseException as error:  # fails the key, and no message
-                    is_interruptible = False  # noqa: F841  # read from the stack
-                    if key not in partial.failed:
-                        [encoded_key], _ = self._codec.table_keys([key])
-                        partial.failed[key] = failed(UserCodeError(encoded_key, refusal_for(error)), encoded_key)
-                        # Counted twice, to leave room for the next message's errors, which cannot be estimated.
-                        partial.size_bytes += 2 * len(partial.failed[key])
-                    if self._is_cancelled():  # further calls would count as clean-up, and run to their end
-                        skipped = dict(pairs)
-                        table.update(skipped)
-                        partial.failed.update(dict.fromkeys(skipped, partial.failed[key]))
-            else:
+            if (before := table.get(key, missing)) is missing:
                 table[key] = value
+                continue
+            try:
+                is_interruptible = True  # see `signal_guard`
+                combined = function(before, value)
+                table[key] = combined if type(combined) is type(value) else self._codec.value.copy(combined)
+                is_interruptible = False
+            except KeyboardInterrupt:  # as in `add`
+                raise
+            except BaseException as error:  # fails the key, and no message
+                is_interruptible = False  # noqa: F841  # read from the stack
+                self._fail_key(partial, key, error, failed)
+                if self._is_cancelled():  # further calls would count as clean-up, and run to their end
+                    skipped = dict(pairs)  # ends the loop
+                    table.update(skipped)
+                    partial.failed.update(dict.fromkeys(skipped, partial.failed[key]))
+
+    def _fail_key(self, partial: PartialResult, key: Any, error: BaseException, failed: KeyFailed) -> None:
+        if key in partial.failed:  # the first error stands
+            return
+        [encoded_key], _ = self._codec.table_keys([key])
+        partial.failed[key] = failed(UserCodeError(encoded_key, refusal_for(error)), encoded_key)
+        # Counted twice, to leave room for the next message's errors, which cannot be estimated.
+        partial.size_bytes += 2 * len(partial.failed[key])
 
     def encode_partials(self, failed: KeyFailed, *, as_columns: bool) -> None:
         """Set `encoded` in each partial result. The codecs may call user code, so this runs on the user's thread."""
@@ -137,29 +154,41 @@ class MapFolding:
             if partial.encoded is None:
                 partial.encoded = self._encoder.encode_pairs(partial, ranks, failed)
 
+    # -- merging ------------------------------------------------------------------------------------------------------
+
     def merge(self, tables: bytes, failed: KeyFailed) -> Table | bytes:
         """Merge concatenated tables into one. The result is already encoded if it has columns."""
         merged = self._merge_columns(tables, failed) if has_columns(tables) else None
         if merged is None:
             return self._merge_pairs(decode_tables(tables), failed)
-        if encoded := self._encoder.encode_columns(*merged, may_partition=False):
+        partial, ranks = merged
+        if encoded := self._encoder.encode_columns(partial, ranks, may_partition=False):
             return encoded
-        return self._encoder.with_encoded_pairs(*self._encoder.table_of(*merged), failed)
+        table, keys = self._encoder.table_of(partial, ranks)
+        return self._encoder.with_encoded_pairs(table, keys, failed)
 
     def _merge_columns(self, tables: bytes, failed: KeyFailed) -> tuple[PartialResult, Ranks] | None:
-        """Return None if a table has other types than this worker's hints, as it may during an upgrade."""
-        merged, first_rank = PartialResult(0), None
+        """Return None if a table has other types than this worker's hints, as it may during an upgrade.
+
+        The keys of whole tables are numbered again, from the first table's first rank. Those of a partition keep their
+        ranks, which must still sort among the keys of the other partitions.
+        """
+        merged = PartialResult(0)
+        first_rank = None
         for _, keys, values, ranks in decode_columns(tables):
-            if not (self._codec.key.is_plain(keys[:1]) and self._codec.has_plain(values[:1])):
+            has_own_types = self._codec.key.is_plain(keys[:1]) and self._codec.has_plain(values[:1])
+            if not has_own_types:
                 return None
-            if not merged.values and isinstance(ranks, range):  # whole tables, whose keys can be numbered again
+            is_first_table = not merged.values
+            if is_first_table and isinstance(ranks, range):
                 first_rank = ranks.start
             if first_rank is None:
-                merged.firsts += compress(ranks, map(not_, map(merged.values.__contains__, keys)))
-            if merged.values:
-                self._fold(merged, keys, values, failed)
-            else:
+                is_new_key = map(not_, map(merged.values.__contains__, keys))
+                merged.firsts += compress(ranks, is_new_key)
+            if is_first_table:
                 merged.values = dict(zip(keys, values, strict=True))
+            else:
+                self._fold(merged, keys, values, failed)
         if first_rank is not None:
             return merged, _ranks(first_rank, merged)
         if len(merged.firsts) != len(merged.values):
@@ -167,17 +196,26 @@ class MapFolding:
         return merged, merged.firsts
 
     def _merge_pairs(self, tables: Table, failed: KeyFailed) -> Table:
-        """Merge like `fold_tables`. A key with a single entry is not even decoded."""
+        """Merge like `fold_tables`. A key with a single entry is not even decoded.
+
+        The *target* of a key is the index of its earliest entry, which receives the combined pair.
+        """
         if any(map(self._codec.has_other_key_type, _sample_pairs(tables))):
             raise BadFrame("cannot merge a partial result, because the type hint of its keys has changed")
         is_earliest, later_entries = start_merging(tables)
-        keys, values = self._combine(tables, later_entries, failed)
-        encoded_keys = list(map(tables.keys.__getitem__, values))
-        combined = Table(encoded_keys, list(values.values()), failed=list(map(tables.failed.__getitem__, values)))
+        keys, values_by_target = self._combine(tables, later_entries, failed)
+
+        # The combined values are encoded as a table of their own, because that does all plain pairs at once.
+        targets = list(values_by_target)
+        encoded_keys = [tables.keys[target] for target in targets]
+        have_failed = [tables.failed[target] for target in targets]
+        combined = Table(encoded_keys, list(values_by_target.values()), failed=have_failed)
         combined = self._encoder.with_encoded_pairs(combined, keys, failed)
-        for target, pair, is_refused in zip(values, combined.values, combined.failed, strict=True):
-            if not tables.failed[target]:
-                tables.values[target], tables.failed[target] = pair, is_refused
+
+        for target, pair, is_refused in zip(targets, combined.values, combined.failed, strict=True):
+            if not tables.failed[target]:  # otherwise the entry already holds its error
+                tables.values[target] = pair
+                tables.failed[target] = is_refused
         return tables.compress(is_earliest)
 
     def _combine(
@@ -220,8 +258,11 @@ def _ranks(first_rank: int, partial: PartialResult) -> range:
 def _sample_pairs(tables: Table) -> Iterable[bytes]:
     """Return one encoded pair from each of the concatenated tables. A key's rank shows which table it came from."""
     first_messages = map(floordiv, tables.firsts, repeat(MAX_KEYS))
-    shows_type = map(all, zip(tables.keys, map(not_, tables.failed), strict=True))  # an empty key fits bytes and str
-    return dict(compress(zip(first_messages, tables.values, strict=True), shows_type)).values()
+    entries = zip(first_messages, tables.values, strict=True)
+    # A failed entry has no pair, and an empty key fits both bytes and str.
+    shows_key_type = map(all, zip(tables.keys, map(not_, tables.failed), strict=True))
+    pair_by_first_message = dict(compress(entries, shows_key_type))
+    return pair_by_first_message.values()
 
 
 def with_checked_results(function: Function, field: PairField) -> Function:
@@ -232,7 +273,8 @@ def with_checked_results(function: Function, field: PairField) -> Function:
 
     def combine_objects(left: Any, right: Any) -> Any:
         value, unshared = function(left, right), object()
-        is_own = value is left or value is right or getrefcount(value) == getrefcount(unshared)  # not from a cache
+        # A value with more references than a new object may be in a cache, through which it could change.
+        is_own = value is left or value is right or getrefcount(value) == getrefcount(unshared)
         return value if is_own else field.copy(value)
 
     def combine_tuples(left: Any, right: Any) -> Any:
@@ -242,4 +284,5 @@ def with_checked_results(function: Function, field: PairField) -> Function:
 
     if not field.scalars:
         return combine_objects
-    return combine_tuples if (item_hints := get_args(field.hint)) else function
+    item_hints = get_args(field.hint)
+    return combine_tuples if item_hints else function  # a scalar has nothing to check but its type
