@@ -17,6 +17,7 @@ NAMES = (
     *("shapes", "other_shapes", "word_count", "word_count_keys", "word_count_memory"),
     *("keyed_totals", "keyed_million", "keyed_memory"),
     *("csv_job", "file_memory", "pydantic_models"),
+    *("file_convert", "file_totals"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),

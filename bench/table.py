@@ -13,6 +13,8 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS, PAGE, README = "bench/results.json", "docs/performance.md", "README.md"
 BEGIN = "<!-- figures: written by `python -m bench --record` -->"
 END = "<!-- end of figures -->"
+RELEASE = "previous release"
+"""The name of the previous release among a figure's systems. The tables leave it out."""
 
 Results = dict[str, dict[str, Any]]
 """The JSON form of each figure, by its name."""
@@ -47,6 +49,8 @@ ROWS = {
     "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
     "keyed_million": Row("keyed_million", "The same with a million keys"),
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
+    "file_convert": Row("file_convert", "Two million CSV rows to Parquet", True),
+    "file_totals": Row("file_totals", "Totals of those rows for 10,000 keys", True),
     "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
     "postgres_backlog": Row("postgres_tasks", "A backlog of 10,000 tasks"),
     "large": Row("large", "1 MiB payloads", False, "raw pyzmq"),
@@ -94,6 +98,7 @@ def rendered(results: Results) -> dict[str, str]:
         else:
             systems = list(figure.get("systems", {"PALM": figure["palm"]}).items())
             palm, others = f"{_number(systems[0][1])} {figure['unit']}", dict(systems[1:])
+            others.pop(RELEASE, None)
             others |= {row.baseline: figure["raw"]} if row.baseline else {}
             rounds = len(figure["palm_rounds"]) or 1
         full.append([f"`{row.benchmark}`", row.workload, palm, _listed(others), str(rounds)])

@@ -1,0 +1,122 @@
+"""Runs the benchmarks of named jobs from two million CSV rows to a folder, on two workers, and checks every result.
+
+The workload `convert` calls a function for each row and writes Parquet, and `totals` adds up the rows by customer.
+Spark needs the extra `bench`, and Java.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+
+from bench.durable import journal_folder
+from bench.figures import Figure, among, is_installed
+from bench.file_data import Orders
+from bench.processes import REPOSITORY, Fleet, ask, cpu_s, peak_rss_kib, python_path
+from bench.release import released_tree
+from bench.table import RELEASE
+
+SMOKE_ROWS = 2_000
+WARM_UP_ROWS = 2_000
+
+SPARK_WARM_UP_JOBS = 2
+"""Spark keeps getting faster for a while, as its JVM compiles. These jobs read the whole input."""
+
+SLOW_EVERY = 3
+"""A job whose client reads every row takes most of a minute, so it runs only in every third round."""
+
+
+class Run(NamedTuple):
+    """The measurements of one job on PALM."""
+
+    seconds: float
+    ceiling: float
+    """The CPU time of the servers divided by that of the client: how many workers one client can keep busy."""
+    journal_mb: float
+    peaks_kib: dict[str, int]
+    """The peak memory of each process since it started."""
+
+
+class Setup:
+    """One workload and its input. Each method starts a system, warms it up, and returns a function that runs a job."""
+
+    def __init__(self, fleet: Fleet, folder: Path, workload: str, orders: Orders) -> None:
+        self._fleet = fleet
+        self._folder = folder
+        self._workload = workload
+        self._orders = orders
+        self._out = folder / "out"
+        self._job = {"workload": workload, "source": f"{folder}/in", "out": str(self._out)}
+        orders.write(folder / "in")
+        orders._replace(rows=min(orders.rows, WARM_UP_ROWS)).write(folder / "warm_up")
+
+    def start_palm(self, package: Path = REPOSITORY, *, workers: int = 2) -> Callable[[], Run]:
+        fleet, workload, etcd = self._fleet, self._workload, self._fleet.registry()
+        command = ["run", f"bench.file_palm:{workload.title()}", "--workers", str(workers), "--etcd", etcd]
+        supervisor = fleet.start("-P", "-m", "palm", *command, PYTHONPATH=python_path(package))
+        roles = ask("bench.client:instances", etcd=etcd, server=workload, count=workers + (workload == "totals"))
+        pids = [supervisor.pid, *(child.pid for child in psutil.Process(supervisor.pid).children(recursive=True))]
+        warm_up = f"{self._folder}/warm_up"
+        next_job = fleet.rounds("bench.file_palm:jobs", package, etcd=etcd, warm_up=warm_up, options={}, **self._job)
+        next_job()
+
+        def run() -> Run:
+            self._clear_output()
+            begin_s = cpu_s(pids)
+            job = next_job()
+            ceiling = (cpu_s(pids) - begin_s) / job["client_cpu_s"]
+            self._orders.check(workload, self._out)
+            peaks = {"client": job["client_kib"]}
+            for pid, role in roles.items():  # the largest of each role, because workers do not get equal shares
+                peaks[role] = max(peaks.get(role, 0), peak_rss_kib(int(pid)))
+            return Run(job["seconds"], ceiling, job["journal_mb"], peaks)
+
+        return run
+
+    def start_spark(self, warm_up_jobs: int) -> Callable[[], float]:
+        next_job = self._fleet.rounds("bench.file_spark:seconds", **self._job)
+
+        def run() -> float:
+            self._clear_output()
+            seconds = float(next_job())
+            self._orders.check(self._workload, self._out)
+            return seconds
+
+        for _ in range(warm_up_jobs):
+            run()
+        return run
+
+    def _clear_output(self) -> None:
+        shutil.rmtree(self._out, ignore_errors=True)
+        self._out.mkdir()
+
+
+@contextmanager
+def set_up(workload: str, orders: Orders) -> Iterator[Setup]:
+    with journal_folder() as folder, Fleet() as fleet:
+        yield Setup(fleet, Path(folder), workload, orders)
+
+
+def compare(workload: str, *, smoke: bool, rounds: int) -> Iterator[Figure]:
+    """Measure PALM, the previous release and Spark in alternating rounds."""
+    with released_tree("palm") as release, set_up(workload, Orders(SMOKE_ROWS) if smoke else Orders()) as setup:
+        slow = {"ordinary": setup.start_palm(), "released": setup.start_palm(release)}
+        quick: dict[str, Callable[[], Any]] = {}
+        if is_installed("Spark", "pyspark") and shutil.which("java"):
+            quick["Spark"] = setup.start_spark(0 if smoke else SPARK_WARM_UP_JOBS)
+        runs: dict[str, list[Any]] = {system: [] for system in quick | slow}
+        for number in range(rounds):
+            for system, run in (quick if number % SLOW_EVERY else quick | slow).items():
+                runs[system].append(run())
+    spark = {"Spark": runs["Spark"]} if "Spark" in runs else {}
+    seconds = {"PALM": _each("seconds", runs["ordinary"]), RELEASE: _each("seconds", runs["released"]), **spark}
+    yield among(f"file_{workload}", "s", seconds, RELEASE, "at most", 0.7)
+
+
+def _each(field: str, runs: list[Run]) -> list[float]:
+    return [getattr(run, field) for run in runs]
