@@ -186,7 +186,7 @@ class AsyncFeed:
                 payload = await anext(source)
             except StopAsyncIteration:
                 return
-            payload = self._job.encode(index, payload)
+            payload = self._job.encoder.encode(index, payload)
             read_bytes += len(payload)
             self._buffer.append(payload)
             index += 1

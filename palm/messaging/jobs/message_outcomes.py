@@ -70,5 +70,5 @@ class OutcomeReader:
             return Outcome(sequence, payload, [], ending)
         outcome = Outcome(sequence, payload, [ending] if isinstance(ending, bytes) else list(ending), None)
         if job.decoder is not None and decode_outcome(outcome, job.decoder, job.route[-1]).error is not None:
-            job.undecodable += 1
+            job.counts.undecodable += 1
         return outcome

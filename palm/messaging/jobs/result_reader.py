@@ -49,7 +49,7 @@ class ResultReader:
                 value, is_result = job.decoder.try_decode(sequence, value, job.route[-1], job.buffer.is_reduced)
                 if not is_result and sequence != self._last_undecodable:
                     self._last_undecodable = sequence  # the results of one message are consecutive
-                    job.undecodable += 1
+                    job.counts.undecodable += 1
             if not is_result and job.errors == "raise":
                 raise value
             if not is_result and job.errors == "skip":

@@ -3,40 +3,33 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
 from contextlib import suppress
-from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
+from typing import Any, AsyncIterable, Callable, Iterable, Literal, Sequence
 
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.ledger import Ledger
 from palm.core.message import Early
 from palm.core.route import RouteText
-from palm.errors import ClientClosed, PalmError, PayloadTooLarge
+from palm.errors import ClientClosed, PalmError
 from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.jobs.consumer import Consumer
 from palm.messaging.jobs.failure_log import FailureLog, log_job_error
+from palm.messaging.jobs.job_counts import JobCounts
+from palm.messaging.jobs.job_dead_letters import JobDeadLetters
 from palm.messaging.jobs.list_feed import ListFeed
+from palm.messaging.jobs.payload_encoder import PayloadEncoder
 from palm.messaging.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer, totals_of
 from palm.messaging.jobs.retained_payloads import RetainedPayloads
 from palm.messaging.jobs.streamed_results import StreamedResults
-from palm.messaging.message_errors import dead_letters_of, with_reduction_key
+from palm.messaging.message_errors import with_reduction_key
 from palm.messaging.middleware import JobScope
 from palm.messaging.options import Errors
 from palm.messaging.origin import Origin
-from palm.messaging.payloads import ResultDecoder, encoded_payload, results_have_marks
-from palm.payloads.declared import StringForm
+from palm.messaging.payloads import ResultDecoder, results_have_marks
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
-
-CALLER, NO_CONSUMER = "caller", "nobody"
-"""The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the
-results are discarded.
-"""
-
-MAX_DEAD_LETTERS = 1_000
-"""The number of dead letters that a job keeps in memory."""
-
 
 FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
 """A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
@@ -82,72 +75,68 @@ class JobRunner:
         """`on_closed` is called when a job whose results are being discarded has finished."""
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
-        self.source = source
-        self.payloads = RetainedPayloads(source)
-        self._length = length_of(source)
         self.spec = spec
         self.route = spec.route
-        self.max_payload_bytes = max_payload_bytes
-        self._message_metadata = message_metadata
-        self._offered = self._offered_bytes = 0
-        self._deferred_demand: list[tuple[int, int]] = []
-        self._wants_outcomes = False
-        self.reduces = False
-        """Whether the route has a reduction. This is set before the first payload is read."""
-        self.decoder = None if returns is None else ResultDecoder(returns)
-        self._form = StringForm.OTHER
-        self.number: int | None = None
-        self.has_ended = False
-        self.error: BaseException | None = None
-        """The error that made the whole job fail. Either the job was refused, or its payload iterable raised an
-        exception. The error is raised after the last result.
-        """
-        self.engine: ClientEngine | None = None
-        self._world: ClientWorld | None = None
-        self._feed: Feed | None = None
-        self._make_feed: FeedFactory | None = None
-        self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
-        self._source_has_ended = False
-        self._source_error: PalmError | None = None
         self.ordered = ordered
         self.errors: Errors = errors
-        self.scope: JobScope | None = None
-        """The middleware that is active for this job, from submission until the result iterator ends."""
-        self._route_text = route_text
-        self._dead_letter_store = dead_letter_store
-        self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
-        self.is_part_of_named_job = False
-        """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
-        handles the dead letters, and this job does neither.
-        """
-        self.origin: Origin | None = None
-        """The server function that streams this job's results, if any."""
-        self.was_submitted = False
-        self.is_ready = False
-        self.is_closed = False
-        """Whether the job has ended and no more results will be consumed."""
+        self.reduces = False
+        """Whether the route has a reduction. This is set before the first payload is read."""
 
+        # Who has submitted the job.
         self.client: object = None
         """A reference that keeps the client alive while the job runs, because a client closes when it is
         garbage-collected.
         """
+        self.origin: Origin | None = None
+        """The server function that streams this job's results, if any."""
+        self.scope: JobScope | None = None
+        """The middleware that is active for this job, from submission until the result iterator ends."""
+        self.is_part_of_named_job = False
+        """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
+        handles the dead letters, and this job does neither.
+        """
         self._wake: Callable[[], None] = lambda: None
         self._watchers: list[Callable[[], None]] = []
         self._on_closed = on_closed
+
+        # The job in the engine.
+        self.engine: ClientEngine | None = None
+        self.number: int | None = None
+        self._world: ClientWorld | None = None
+        self.was_submitted = False
+        self.is_ready = False
+        self.has_ended = False
+        self.is_closed = False
+        """Whether the job has ended and no more results will be consumed."""
+        self._is_cancelled = False
+        self.error: BaseException | None = None
+        """The error that made the whole job fail. Either the job was refused, or its payload iterable raised an
+        exception. The error is raised after the last result.
+        """
+
+        # The payloads.
+        self.source = source
+        self.payloads = RetainedPayloads(source)
+        self.encoder = PayloadEncoder(self.route[0], max_payload_bytes, self.payloads)
+        self._length = length_of(source)
+        self._message_metadata = message_metadata
+        self._offered = 0
+        self._feed: Feed | None = None
+        self._make_feed: FeedFactory | None = None
+        self._source_has_ended = False
+        self._source_error: PalmError | None = None
+
+        # The results.
+        self.buffer = ResultBuffer(self.route, ordered=ordered, report_interval=max(1, spec.window >> 2))
+        self.decoder = None if returns is None else ResultDecoder(returns)
+        self.counts = JobCounts()
+        self._dead_letters = JobDeadLetters(route_text, dead_letter_store)
+        self._consumer = Consumer()
         self._is_reading = False
         self.is_abandoned = False
         """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
-        self._is_cancelled = False
         self._failure_log: FailureLog | None = None
         self._streamed_results: StreamedResults | None = None
-        self._report_interval = max(1, spec.window >> 2)
-        self.buffer = self._new_buffer()
-        self._last_ledger = Ledger()
-        self.undecodable = 0
-        """The number of messages that the engine has delivered, but with a result that does not fit `returns`. The
-        caller sees these messages fail, so the ledger counts them as failed.
-        """
-        self._emitted = 0
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
@@ -159,7 +148,8 @@ class JobRunner:
         """
         self._streamed_results, self.spec.early = StreamedResults(), True
         self.spec.affinity = affinity
-        self._consumer["is"], self.origin = CALLER, origin
+        self._consumer.choose("caller")
+        self.origin = origin
         if origin is not None and origin.patience_s is not None:
             self.spec.overtime_s = STREAM_OVERTIME_S
             self.spec.deadline = int((origin.patience_s + STREAM_OVERTIME_S) * 1e9)
@@ -195,7 +185,7 @@ class JobRunner:
             return None
         buffer = self.buffer
         outcome = buffer.pop()
-        if buffer.consumed >= self._report_interval:
+        if buffer.consumed >= buffer.report_interval:
             self.report_consumed()
         return outcome
 
@@ -205,7 +195,7 @@ class JobRunner:
             raise ValueError(
                 "outcomes() must be called once, on a job from submit or map whose results you have not read"
             )
-        self._wants_outcomes = True
+        self._consumer.wants_outcomes = True
         self._claim_results()
 
     def pop_chunk(self) -> Chunk | None:
@@ -217,14 +207,14 @@ class JobRunner:
 
     def count_message(self, ending: Ending) -> None:
         self.buffer.count_message(ending)
-        if self.buffer.consumed >= self._report_interval:
+        if self.buffer.consumed >= self.buffer.report_interval:
             self.report_consumed()
 
     def report_chunk(self, chunk: Chunk) -> None:
         self.report(*totals_of(chunk))
 
     def _new_buffer(self) -> ResultBuffer:
-        return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
+        return ResultBuffer(self.route, ordered=self.ordered, report_interval=self.buffer.report_interval)
 
     def take_scope(self) -> JobScope | None:
         """Return the job's active middleware scope. The caller becomes responsible for finishing the middleware. Later
@@ -255,10 +245,10 @@ class JobRunner:
 
         def report() -> None:
             engine.taken(number, outcomes, results, payload_bytes)
-            self._refresh_ledger()
+            self.counts.refresh(self.engine, self.number)
             job = engine.node.jobs.get(number)
             if job is not None:
-                self._report_interval = self.buffer.report_interval = max(1, job.window.size >> 2)
+                self.buffer.report_interval = max(1, job.window.size >> 2)
 
         with suppress(ClientClosed):  # the window no longer matters
             self._world.submit(report)
@@ -270,11 +260,9 @@ class JobRunner:
             return
         if self.reduces and self.engine is not None and self.number is not None:
             self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
-        elif self._offered_bytes > self.spec.window_bytes and not self._consumer:
-            # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
-            # limit the memory that they use.
-            self._deferred_demand.append((count, until_bytes))
-            if self._consumer:  # read again after the append: see the class docstring
+        elif self._consumer.kept_bytes > self.spec.window_bytes and not self._consumer.is_chosen:
+            self._consumer.deferred_demand.append((count, until_bytes))
+            if self._consumer.is_chosen:  # read again after the append: see the class docstring
                 self._resume_demand()
             return
         if self._feed is None:
@@ -284,20 +272,20 @@ class JobRunner:
                 self._feed = self._make_feed(self._offer, self._source_ended)
             elif self._is_source_in_memory and self.engine is not None:
                 call_soon = self.engine.host.call_soon
-                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, call_soon)
+                self._feed = ListFeed(self.encoder.encode_all(self.source), self._offer, self._source_ended, call_soon)
             else:
-                self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
+                self._feed = self._world.feed(self.encoder.encode_all(self.source), self._offer, self._source_ended)
         self._feed.demand(count, until_bytes)
 
     def _resume_demand(self) -> None:
-        deferred, self._deferred_demand = self._deferred_demand, []
+        deferred, self._consumer.deferred_demand = self._consumer.deferred_demand, []
         if deferred:
             self.demand(sum(count for count, _ in deferred), deferred[-1][1])
 
     def _read_declarations(self) -> None:
         if self.engine is not None and self.number is not None:
             self.reduces = self.engine.reduces(self.number)
-            self._form = self.engine.directory.declared(self.route[0]).argument
+            self.encoder.form = self.engine.directory.declared(self.route[0]).argument
             if self.decoder is None and results_have_marks(self.engine.directory, self.route):
                 self.decoder = ResultDecoder(bytes)
             if self.decoder is not None:
@@ -307,8 +295,8 @@ class JobRunner:
         if self.engine is not None and self.number is not None:
             sequences = range(self._offered, self._offered + len(payloads))
             self._offered = sequences.stop
-            if not self._consumer and self.payloads.by_sequence is not None:
-                self._offered_bytes += sum(map(len, payloads))
+            if self.payloads.by_sequence is not None and not self._consumer.is_chosen:
+                self._consumer.kept_bytes += sum(map(len, payloads))
             metadata = None if self._message_metadata is None else self._message_metadata(sequences)
             self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
 
@@ -331,17 +319,14 @@ class JobRunner:
         if self._feed is not None:
             self._feed.stop()
 
-    def _choose_consumer(self, consumer: str) -> str:
-        """Set the consumer of the job's results if no consumer has been set yet. Returns the consumer that is now in
-        effect.
-        """
-        consumer = self._consumer.setdefault("is", consumer)
-        if not self._wants_outcomes:
+    def _choose_consumer(self, consumer: Literal["caller", "nobody"]) -> None:
+        """Set the consumer of the job's results, unless it has one, and release what was waiting for that."""
+        self._consumer.choose(consumer)
+        if not self._consumer.wants_outcomes:
             self.payloads.discard_all()
-        if self._deferred_demand and self._world is not None:
+        if self._consumer.deferred_demand and self._world is not None:
             with suppress(ClientClosed):
                 self._world.submit(self._resume_demand)
-        return consumer
 
     @property
     def _is_source_in_memory(self) -> bool:
@@ -353,27 +338,6 @@ class JobRunner:
         source: Any = self.source
         return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
 
-    def _encoded_payloads(self) -> Iterator[bytes]:
-        """Iterate over the source, encoding each payload and checking its size."""
-        limit, kept_payloads = self.max_payload_bytes, self.payloads
-        assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
-        for index, payload in enumerate(self.source):
-            if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
-                payload = self.encode(index, payload)
-            elif (by_sequence := kept_payloads.by_sequence) is not None:
-                by_sequence[index] = payload
-            yield payload
-
-    def encode(self, index: int, payload: object) -> bytes:
-        """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
-        if (by_sequence := self.payloads.by_sequence) is not None:
-            by_sequence[index] = payload
-        try:
-            return encoded_payload(payload, self.max_payload_bytes, "", self._form)
-        except (TypeError, PayloadTooLarge) as error:  # naming every message in advance takes longer than encoding it
-            error.args = (f"message {index} of the job to {self.route[0]}{error.args[0]}", *error.args[1:])
-            raise
-
     # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
 
     def ready(self) -> None:
@@ -382,13 +346,8 @@ class JobRunner:
 
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
-        dead_letters = dead_letters_of(sequences, payloads, statuses, self._route_text)
-        if dead_letters and not self.is_part_of_named_job:
-            self._dead_letters.extend(dead_letters)
-            if self._dead_letter_store is not None and self.engine is not None and self.number is not None:
-                self._dead_letter_store.save(
-                    self.engine.node.peer, self.number, dead_letters, lambda _: self.spec.metadata
-                )
+        if statuses is not None and not self.is_part_of_named_job:
+            self._dead_letters.collect(outcomes, self.engine, self.number, self.spec.metadata)
         if self._failure_log is not None:
             self._discard_chunk((sequences, payloads, statuses))
             return
@@ -425,7 +384,7 @@ class JobRunner:
         if self._feed is not None:
             self._feed.stop()
             self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
-        self._refresh_ledger()
+        self.counts.refresh(self.engine, self.number)
         self.has_ended = True
         if self._failure_log is not None:
             self._close()
@@ -438,31 +397,24 @@ class JobRunner:
         for watcher in self._watchers:
             watcher()
 
-    def _refresh_ledger(self) -> None:
-        if self.engine is not None and self.number is not None:
-            self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
-            self._emitted = max(self._emitted, self.engine.emitted(self.number))
-
     # -- methods for `Job` and the client -----------------------------------------------------------------------------
 
     @property
     def ledger(self) -> Ledger:
         """The job's current message counts. See `Job.ledger`."""
-        self._refresh_ledger()
-        ledger = self._last_ledger
-        failed = min(self.undecodable, ledger.delivered)  # the others still count as in flight
-        return ledger._replace(delivered=ledger.delivered - failed, failed=ledger.failed + failed)
+        self.counts.refresh(self.engine, self.number)
+        return self.counts.ledger
 
     @property
     def emitted(self) -> int:
         """The number of results that the route's reductions have produced. See `Job.emitted`."""
-        self._refresh_ledger()
-        return self._emitted
+        self.counts.refresh(self.engine, self.number)
+        return self.counts.emitted
 
     @property
     def dead_letters(self) -> list[DeadLetter]:
         """The job's most recent dead letters. See `Job.dead_letters`."""
-        return list(self._dead_letters)
+        return list(self._dead_letters.latest)
 
     def cancel(self) -> None:
         """Cancel the job and notify its servers. See `Job.cancel`."""
@@ -482,11 +434,11 @@ class JobRunner:
     @property
     def has_reader(self) -> bool:
         """Whether the caller has started consuming the results."""
-        return self._consumer.get("is") == CALLER
+        return self._consumer.is_caller
 
     def stop(self) -> None:
         """Cancel the job and discard its remaining results. Thread-safe."""
-        self._consumer.setdefault("is", CALLER)
+        self._consumer.choose("caller")
         self.abandon_results()
         self.cancel()
 
@@ -500,7 +452,7 @@ class JobRunner:
 
         If the caller had started consuming the results, the job is cancelled. Otherwise the job runs to completion.
         """
-        self._choose_consumer(NO_CONSUMER)
+        self._choose_consumer("nobody")
         if self.is_abandoned or self.is_closed:
             return
         self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
@@ -566,20 +518,21 @@ class JobRunner:
         """
         if self.is_closed:
             return
-        self._refresh_ledger()
-        self._last_ledger = self._last_ledger.all_taken()
+        self.counts.refresh(self.engine, self.number)
+        self.counts.engine_ledger = self.counts.engine_ledger.all_taken()
         if self.engine is not None and self.number is not None:
             self.engine.close(self.number)
         self.is_closed = True
         self._on_closed(self)
         if self._failure_log is not None:
-            self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
+            self._failure_log.log_totals(self.counts.engine_ledger, None if self._watchers else self.error)
 
     def _claim_results(self) -> bool:
         """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned the
         results.
         """
-        if self._choose_consumer(CALLER) != CALLER:
+        self._choose_consumer("caller")
+        if not self._consumer.is_caller:
             raise PalmError(
                 f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
                 "iterate before closing the client, and do not call job.wait() first"
