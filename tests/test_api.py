@@ -76,6 +76,13 @@ def test_an_incomplete_docstring_is_reported() -> None:
     assert list(problems("divide", divide)) == expected
 
 
+def test_args_come_before_rare_rules() -> None:
+    """A tooltip shows about 20 lines. Paragraphs may also follow the sections."""
+    docstrings = {name: inspect.getdoc(value) or "" for name, value in public()}
+    openings = {name: text.partition("\nArgs:")[0] for name, text in docstrings.items() if "\nArgs:" in text}
+    assert openings and [name for name, text in openings.items() if text.count("\n") > 20] == []
+
+
 def test_a_public_name_without_a_topic_is_reported() -> None:
     with pytest.raises(LookupError, match="Novelty is public but has no topic"):
         api.group_by_topic({"Client": palm.Client, "Novelty": object})

@@ -105,14 +105,6 @@ class Table(Connector):
     The upsert matches rows on the `key` columns. Without `key`, it matches on a unique text column named `palm_id`,
     which PALM fills. If the table has no such column, it matches on the primary key.
 
-    A partial update that lacks a NOT NULL column waits for all earlier messages, and fails if none has created its row.
-    A result can update a row that has a `GENERATED ALWAYS` identity, but cannot set one. If a trigger changes or skips
-    a key, PALM rolls the batch back and repeats it, so sequences can have gaps.
-
-    PostgreSQL limits names to 63 bytes. PALM refuses a longer name for a table, schema or key, and a result with a
-    longer field fails. A `real` column holds about seven digits. PostgreSQL reads a time without a zone in the
-    session's `TimeZone`.
-
     Args:
         name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
         url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
@@ -122,6 +114,14 @@ class Table(Connector):
 
     Raises:
         BadRequest: An argument is invalid.
+
+    A partial update that lacks a NOT NULL column waits for all earlier messages, and fails if none has created its row.
+    A result can update a row that has a `GENERATED ALWAYS` identity, but cannot set one. If a trigger changes or skips
+    a key, PALM rolls the batch back and repeats it, so sequences can have gaps.
+
+    PostgreSQL limits names to 63 bytes. PALM refuses a longer name for a table, schema or key, and a result with a
+    longer field fails. A `real` column holds about seven digits. PostgreSQL reads a time without a zone in the
+    session's `TimeZone`.
     """
 
     def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
