@@ -32,8 +32,9 @@ class TaskCatalog:
         self._unknown = run_options(None, None)
         self._logged: set[str] = set()
 
-    def start_in_process(self) -> None:
+    def check(self) -> None:
         self._check()
+        connections.close_all()
 
     def load(self, name: str) -> tuple[Options, list[DeclaredSchedule]]:
         """Import a task, and return its options and its schedules. Raises whatever the import raises."""

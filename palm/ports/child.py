@@ -49,6 +49,10 @@ class ChildConfig(NamedTuple):
 class Parent(Protocol):
     """The callbacks through which a child process reports to its parent."""
 
+    def on_loaded(self) -> None:
+        """Called when a child with a `Catalog` has repeated its parent's start-up, and is about to run the checks."""
+        ...
+
     def on_ready(self) -> None:
         """Called when the child has run `on_start` and is ready for work."""
         ...
@@ -104,6 +108,9 @@ MarkCallback = Callable[[str, Header | None, int], None]
 
 ProgressCallback = Callable[[bytes, int, bytes], None]
 """Receives the fence in a task's metadata, the stage that has set its progress, and the value as JSON."""
+
+UNCOMMITTED_END = b"\0"
+"""In a report of progress, ends a value that is only to be shown. The checkpoint follows. JSON never has this byte."""
 
 CallEnded = Callable[[Sequence[Any], int], None]
 """Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""

@@ -131,6 +131,54 @@ def test_worker_refuses_a_project_whose_urls_fail_the_checks(project: Project) -
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("start_up", ["", ONLY_ONCE], ids=["in a child", "in the worker"])
+def test_worker_refuses_a_project_that_fails_a_check_without_a_tag(project: Project, start_up: str) -> None:
+    check = 'from django.core import checks\nchecks.register(lambda **_: [checks.Error("no key", id="shop.E001")])\n'
+    task, worker = project.enqueue("jobs.pid"), project.start(settings=check + start_up)
+    assert worker.wait(120) and "shop.E001" in project.read("log") and task.state == "waiting"
+
+
+@pytest.mark.long
+def test_views_that_are_slow_to_import_cost_no_timeouts(project: Project) -> None:
+    """The views load only once the time for a child's start has run out."""
+    settings = """
+ROOT_URLCONF = "urls"
+import palm.runtime.children.pool as pool
+pool.START_TIMEOUT_FACTOR = 0
+"""
+    urls = "import os, time\nwhile not os.path.exists('imported'): time.sleep(0.05)\nurlpatterns = []"
+    worker = project.start(settings=settings, urls=urls)
+    project.until(lambda: "is still starting" in project.read("log"))
+    (project.folder / "imported").touch()
+    assert project.run("jobs.timed_pid") != worker.pid and "in its own process" not in project.read("log")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start_up", ["", ONLY_ONCE], ids=["in a child", "in the worker"])
+def test_module_that_needs_the_main_thread_loads_with_concurrency(project: Project, start_up: str) -> None:
+    project.start(
+        "--concurrency=2", settings=start_up, handles="import signal\nsignal.signal(signal.SIGUSR2, print)" + JOBS
+    )
+    waiting = project.enqueue("jobs.wait")
+    project.until(lambda: waiting.state == "running")
+    assert project.run("handles.pid") and project.run("handles.timed_pid")
+
+
+@pytest.mark.long
+def test_progress_from_a_thread_without_a_task_is_reported_as_lost(project: Project) -> None:
+    upload = """
+from concurrent.futures import ThreadPoolExecutor
+from palm.django import set_progress, task
+@task
+def run():
+    list(ThreadPoolExecutor(1).map(set_progress, range(3)))
+"""
+    project.start(upload=upload)
+    project.run("upload.run")
+    assert project.read("log").count("the progress is not stored") == 1
+
+
+@pytest.mark.long
 def test_module_that_only_one_process_can_import_runs_all_its_tasks(project: Project) -> None:
     project.start("--concurrency=3", exclusive=ONLY_ONCE + JOBS)
     waiting = project.enqueue("jobs.wait")

@@ -21,11 +21,13 @@ import termios
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from logging.handlers import QueueHandler
+from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from palm.errors import location_in
@@ -33,7 +35,7 @@ from palm.net.children.progress_sender import ProgressSender
 from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
 from palm.ports.child import Notice
-from palm.runtime.children.server import ChildServer
+from palm.runtime.children.server import ChildServer, is_question
 from palm.runtime.logs.logged_exception import exception_of
 from palm.runtime.logs.ring import log_to_parent, restore_logging
 from palm.runtime.user_code.envelope import CURRENT
@@ -153,6 +155,9 @@ class ChildMain:
                 on_cleanup=on_cleanup,
                 on_progress=self._progress.add,
             )
+            if child_server.has_catalog:
+                self.channel.send_event("loaded")
+                child_server.catalog.check()
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
             # Replace any handlers that `on_start` has added, because the parent has them too.
@@ -165,9 +170,13 @@ class ChildMain:
             for name, options in child_server.options.items()
             if (options.concurrency or 1) > 1
         }
+        commands = self._commands
+        if threads and child_server.has_catalog:
+            commands = self._commands_for_main_thread(child_server, threads)
+            threads = {}
         try:
             self.channel.send(WorkerReady())
-            for command in self._commands:
+            for command in commands:
                 if command is None:
                     break
                 if not command[0]:
@@ -186,6 +195,27 @@ class ChildMain:
         except (Exception, SystemExit):  # an exception must not prevent the exit
             logging.getLogger("palm.server").exception("on_stop raised")
         return 0
+
+    def _commands_for_main_thread(
+        self, child_server: ChildServer, threads: Mapping[str, ThreadPoolExecutor]
+    ) -> Iterator[Any]:
+        """Return the commands, except for the shared calls. Another thread starts those, even during a slow import."""
+        for_main_thread: SimpleQueue[Any] = SimpleQueue()
+
+        def read() -> None:
+            try:
+                with suppress(OSError):  # the parent process has exited
+                    for command in self._commands:
+                        if command and command[0] and not is_question(unpack_messages(*command[2:])[0]):
+                            threads[command[1]].submit(self._run_shared_call, child_server, *command)
+                        else:
+                            for_main_thread.put(command)
+                        del command  # hold no payload while waiting for the next
+            finally:
+                for_main_thread.put(EOFError)
+
+        threading.Thread(target=read, name="palm-commands", daemon=True).start()
+        return iter(for_main_thread.get, EOFError)
 
     def _run_calls(
         self, child_server: ChildServer, after: AfterCall | None, function: str, payloads: list[bytes], rest: bytes

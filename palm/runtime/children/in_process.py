@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from palm.ports.child import CallEnded, CancelCall, ChildConfig, ChildMessages, Notice, Parent
 from palm.ports.host import Executor, Host
-from palm.runtime.children.server import ChildServer
+from palm.runtime.children.server import ChildServer, is_question
 from palm.runtime.logs.ring import LogRing
 
 
@@ -28,7 +28,7 @@ class InProcessChild:
 
     def _start(self, _: None) -> str:
         try:
-            self._server.catalog.start_in_process()
+            self._server.catalog.check()
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return f"did not start: {type(error).__name__}: {error}"
         return ""
@@ -48,7 +48,7 @@ class InProcessChild:
         def on_ended(outcomes: list[Any]) -> None:
             ended(outcomes, self._host.now() - began)
 
-        if (self._server.options[function].concurrency or 1) > 1:
+        if (self._server.options[function].concurrency or 1) > 1 and not is_question(messages):
             self._executor.execute_in_threads(run, [call], lambda _, outcomes: on_ended(outcomes))
         else:
             self._executor.execute(function, run, [call], lambda calls: on_ended(calls[0]))

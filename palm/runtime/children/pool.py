@@ -138,6 +138,8 @@ class ChildPool:
         self.own_start_ns = 0
         """How long this process took to load the program."""
         self.is_in_process = False
+        self.loaded: PooledChild | None = None
+        """The latest child that has got through the part of the start-up that this process has run too."""
 
     @property
     def members(self) -> list[PooledChild]:
@@ -181,12 +183,18 @@ class ChildPool:
         return self.start_error
 
     async def _fall_back_unless_started(self, fallback: StartChild) -> None:
-        """A start-up that cannot run twice either fails, or waits forever for a lock that this process holds."""
+        """A start-up that cannot run twice either fails, or waits forever for a lock that this process holds. Once a
+        child is past that, a failure or a delay has another cause, such as a system check or a slow import.
+        """
         timeout_ns = START_TIMEOUT_NS + START_TIMEOUT_FACTOR * self.own_start_ns
         await wait_until(
-            self._host, lambda: self.idle or self._failed_starts >= STARTS_BEFORE_FALLBACK, POLL_INTERVAL_NS, timeout_ns
+            self._host,
+            lambda: self.idle or self.loaded or self._failed_starts >= STARTS_BEFORE_FALLBACK,
+            POLL_INTERVAL_NS,
+            timeout_ns,
         )
-        if self.idle:
+        if self.idle or self.loaded:
+            await wait_until(self._host, lambda: self.idle or self.loaded not in self._members, POLL_INTERVAL_NS)
             return
         self._start, self.is_in_process = fallback, True
         for member in (stuck := self.members):
@@ -421,6 +429,9 @@ class PooledChild:
         """Kill the child process because its work has timed out or is no longer needed."""
         self.was_killed = True
         self.child.kill()
+
+    def on_loaded(self) -> None:
+        self._pool.loaded = self
 
     def on_ready(self) -> None:
         self.was_ready = True

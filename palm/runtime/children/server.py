@@ -5,7 +5,7 @@ server object.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, NamedTuple, Protocol
@@ -64,8 +64,8 @@ class Catalog(Protocol):
         """Called when the process that ran this task was killed or has crashed. It must not raise."""
         ...
 
-    def start_in_process(self) -> None:
-        """Do the part of the start-up that is usually left to child processes."""
+    def check(self) -> None:
+        """Do the part of the start-up that may import tasks, and so is left to the processes that run them."""
         ...
 
 
@@ -73,6 +73,11 @@ def question(peer: Peer, name: str, id: str) -> ChildMessages:
     """Return the message that makes a child call `Catalog.on_killed` for an id, or without one `Catalog.load`."""
     header = Header(JobId(peer, 0, 0), (Stage("", ""),), 0)
     return ChildMessages(_QUESTION, Batch(header, 0, [0], [pickle.dumps((name, id))]))
+
+
+def is_question(messages: Sequence[ChildMessages]) -> bool:
+    """Whether a call is a `question`. It runs on the main thread, which some modules need when they are imported."""
+    return messages[0].invoke_id == _QUESTION
 
 
 class _ParentStream:
@@ -162,6 +167,10 @@ class ChildServer:
             partial(Runner, self._outcomes, begins=begins, ring=ring)
         )
         self._runners = {name: self._runner(name, options) for name, options in self.options.items()}
+
+    @property
+    def has_catalog(self) -> bool:
+        return any(options.name_of for options in self.options.values())
 
     @property
     def catalog(self) -> Catalog:

@@ -8,8 +8,8 @@ import os
 import signal
 import sys
 import time
-from functools import partial
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, Iterator
 
 import psutil
 from django.conf import settings
@@ -50,17 +50,18 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         parser.set_defaults(journal="", namespace=None)
 
     def check(self, *arguments: Any, **options: Any) -> None:
-        """Leave the checks that import the project's views, and so its tasks, to the child processes."""
-        Backend._checks_import_tasks = False
-        try:
-            if current_interceptor() is not None:
-                super().check(*arguments, **options)
-                return
+        """Run the checks that do not import the project's views, and so its tasks. A child process runs all of them."""
+        if current_interceptor() is not None:
+            return
+        with _checks_without_tasks():
             super().check(tags=sorted(checks.registry.registry.tags_available() - {checks.Tags.urls}))
-            if errors := [str(error) for backend in palm_backends().values() for error in backend.check()]:
-                raise SystemCheckError("\n".join(errors))
-        finally:
-            Backend._checks_import_tasks = True
+            errors = [str(error) for backend in palm_backends().values() for error in backend.check()]
+        if errors:
+            raise SystemCheckError("\n".join(errors))
+
+    def _check_all(self) -> None:
+        with _checks_without_tasks():
+            super().check()
 
     def handle(self, **options: Any) -> None:
         end_with_parent()
@@ -76,7 +77,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
         separate_url = isolation.stand_in(backend.journal_url, backend.database) or backend.journal_url
         args.journal, args.namespace = separate_url or journal_url(backend.database), backend.namespace
         prepare_connections()
-        check = partial(super().check, tags=[checks.Tags.urls]) if not args.skip_checks else lambda: None
+        check = self._check_all if not args.skip_checks else lambda: None
         server = worker_class(backend, args.concurrency, check, time.time() - psutil.Process().create_time())
         spec = ServerSpec(server, backend.server_for(queue), (FUNCTION,))
         if (serve_as_child := current_interceptor()) is not None:
@@ -102,6 +103,15 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
                 module="django.__main__", arguments=("palm_worker", *arguments, *paths), folder=os.getcwd()
             )
         sys.exit(serve_or_supervise(spec, args, program, launch, DevRegistry(endpoints(args))))
+
+
+@contextmanager
+def _checks_without_tasks() -> Iterator[None]:
+    Backend._checks_import_tasks = False
+    try:
+        yield
+    finally:
+        Backend._checks_import_tasks = True
 
 
 def _prepare_child(args: argparse.Namespace, server: str) -> None:
