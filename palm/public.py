@@ -34,6 +34,7 @@ from palm.errors import PayloadTooLarge as PayloadTooLarge
 from palm.errors import RegistryUnavailable as RegistryUnavailable
 from palm.errors import ResultRejected as ResultRejected
 from palm.errors import Retry as Retry
+from palm.errors import Snooze as Snooze
 from palm.errors import StoreRefused as StoreRefused
 from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import UnreadableRecord as UnreadableRecord

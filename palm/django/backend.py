@@ -29,7 +29,7 @@ from palm.journal.urls import open_journal
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.insertion import Insertion
 from palm.tasks.requests import KEEP_S, NewTask, Request, check_id, new_task, request_for
-from palm.tasks.table import TaskTable, server_of
+from palm.tasks.table import StoredTask, TaskTable, server_of
 
 SERVER = "django"
 FUNCTION = "run"
@@ -78,6 +78,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
 
     def get_result(self, result_id: str) -> Any:
         """Return the `TaskResult` with this id. Raises `TaskResultDoesNotExist` if there is none, or it has expired."""
+        stored, payload = self._read_task(result_id)
+        return stored_result(stored, Call.decode(payload, stored.info.priority, self.alias))
+
+    def _read_task(self, result_id: str) -> tuple[StoredTask, bytes]:
+        """Return one of this backend's tasks, and its payload."""
         table = self._table()
         try:
             stored, payload = table.read(id := check_id(result_id)), table.payload(id)
@@ -88,7 +93,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
             raise exceptions.TaskResultDoesNotExist(result_id)  # another server's task in the same journal
         if (alias := Call.backend_of(payload)) != self.alias and alias in palm_backends():
             raise exceptions.TaskResultDoesNotExist(result_id)
-        return stored_result(stored, Call.decode(payload, stored.info.priority, self.alias))
+        return stored, payload
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
         """Report the mistakes in this backend's settings, as part of Django's system checks."""

@@ -11,7 +11,7 @@ from typing import Any, Callable, Iterable
 from palm.django.tasks_api import InvalidTask, base
 from palm.errors import BadRequest, Retry, did_you_mean
 from palm.runtime.user_code.declarations.options import MAX_RETRIES, Options, function, options_of
-from palm.tasks.requests import After, Duration, TaskId, check_id, check_limit
+from palm.tasks.requests import After, Duration, TaskId, When, check_id, check_limit, check_when
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +30,7 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
     unique: str | None = None
     expires: float | datetime | None = None
     after: tuple[str, ...] = ()
+    when: When | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -46,6 +47,7 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
         unique: TaskId | None = None,
         expires: Duration | datetime | None = None,
         after: After | None = None,
+        when: When | None = None,
         **options: Any,
     ) -> Task:
         """Return a copy of the task with other options for enqueueing it.
@@ -57,6 +59,8 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
                 returns its result and adds nothing.
             expires: Seconds, a `timedelta` or a `datetime` by which the task must start.
             after: The results or ids of the tasks that must succeed first.
+            when: `"ended"` runs the task once those in `after` have ended in any way, and `"failed"` only if one of
+                them has failed.
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`.
         """
         task: Task = super().using(**options)
@@ -70,6 +74,8 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
                 changes["unique"] = check_id(unique, "unique value")
             if expires is not None:
                 changes["expires"] = as_seconds(expires)
+            if when is not None:
+                changes["when"] = check_when(when)
             if after is not None:
                 parents: Iterable[Any] = (
                     after if isinstance(after, Iterable) and not isinstance(after, str) else [after]
@@ -106,7 +112,7 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     """
     known = [*_DEFAULTS, *_FUNCTION_OPTIONS]
     for name in options:
-        if name in ("key", "limit", "unique", "expires", "after", "run_after"):
+        if name in ("key", "limit", "unique", "expires", "after", "when", "run_after"):
             raise InvalidTask(f"{name} is chosen for each call: write your_task.using({name}=...).enqueue()")
         if name not in known:
             raise InvalidTask(f"@task has no option {name!r}{did_you_mean(name, known)}")

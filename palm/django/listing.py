@@ -45,7 +45,8 @@ class ListedTask(NamedTuple):
     payload: bytes
 
 
-_COLUMNS = ", ".join([*ListedTask._fields[:-1], f"SUBSTR(payload, 1, {PREVIEW_BYTES})"])
+_SHOWN_AS = {"progress": "COALESCE(uncommitted_progress, progress)", "payload": f"SUBSTR(payload, 1, {PREVIEW_BYTES})"}
+_COLUMNS = ", ".join(_SHOWN_AS.get(name, name) for name in ListedTask._fields)
 
 
 class Worker(NamedTuple):

@@ -1,16 +1,33 @@
-"""The progress of the running Django task."""
+"""The progress of Django's tasks.
+
+A value that is set in an `atomic` block describes work that may yet be rolled back. It is shown at once, but becomes
+the task's checkpoint only through `on_commit`, so Django drops it together with that work.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+import logging
+from contextlib import contextmanager
+from typing import Any, Iterator
 
-from palm.runtime.user_code.envelope import CURRENT, current
+from django.db import connections
+
+from palm.django.control import find_task
+from palm.runtime.user_code.envelope import CURRENT, Envelope, current
+from palm.wire.metadata import decode_progress
+
+log = logging.getLogger("palm.server")
+
+_unwarned: set[str] = set()
+"""The tasks that are running in this process, and have started since the last warning about a lost value."""
 
 
 def set_progress(value: Any) -> None:
     """Report the running task's progress, which the admin shows within about two seconds.
 
-    The function is cheap enough for a tight loop. Outside a task, as in a view or a test, it does nothing.
+    In an `atomic` block, the value becomes the task's checkpoint only when the block commits. The function is cheap
+    enough for a tight loop. Outside a task, as in a view or a test, it does nothing. In a thread that the task has
+    started, call it through `contextvars.copy_context().run`.
 
     Args:
         value: Anything that can be encoded as up to 4 KiB of JSON.
@@ -19,14 +36,104 @@ def set_progress(value: Any) -> None:
         palm.errors.BadRequest: The value is too large.
         TypeError: The value cannot be encoded as JSON.
     """
-    if CURRENT.get() is not None:
-        current().set_progress(value)
+    if CURRENT.get() is None:
+        _warn_of_lost_value()
+        return
+    message, blocks = current(), _open_blocks()
+    if not blocks:
+        message.set_progress(value)
+        return
+    encoded = message._show_progress(value)
+    if encoded is None:
+        return
+    latest = _latest_uncommitted(blocks)
+    if latest is not None and latest.shares_fate_with(blocks):
+        latest.encoded = encoded  # so that a loop does not add a callback for each row
+    else:
+        _Uncommitted(message, encoded, blocks).register()
 
 
-def get_progress() -> Any:
-    """Read the running task's progress. A later try starts with the last stored value, which is its checkpoint.
+def get_progress(result: Any = None) -> Any:
+    """Read the progress of any task, as for a progress bar, or else the running task's checkpoint.
+
+    Args:
+        result: A `TaskResult` or its id. Without it, the function returns the running task's last value that was not
+            rolled back, with which a later try starts too.
 
     Returns:
-        The last value of `set_progress`, decoded from JSON. It is None if there is none, and outside a task.
+        The value of `set_progress`, decoded from JSON. It is None if there is none, outside a task, and for the result
+        of a backend that is not PALM's.
+
+    Raises:
+        TaskResultDoesNotExist: Django's exception, if there is no such task or it has expired.
     """
-    return None if CURRENT.get() is None else current().progress
+    if result is not None:
+        found = find_task(result)
+        return found and found.info.progress
+    if CURRENT.get() is None:
+        return None
+    latest = _latest_uncommitted(_open_blocks())
+    return current().progress if latest is None else decode_progress(latest.encoded)
+
+
+class _Uncommitted:
+    """An `on_commit` callback that makes a value the checkpoint, once each of the connections has committed."""
+
+    def __init__(self, message: Envelope, encoded: bytes, blocks: list[Any]) -> None:
+        self.encoded = encoded
+        self._message = message
+        self._savepoints = _savepoints_of(blocks)
+        self._uncommitted = len(blocks)
+
+    def register(self) -> None:
+        for connection in self._savepoints:
+            connection.on_commit(self)
+
+    def shares_fate_with(self, blocks: list[Any]) -> bool:
+        """Whether a value that is set now would be committed or rolled back together with this one."""
+        is_pending_on_all = all(_latest_uncommitted([connection]) is self for connection in blocks)
+        return is_pending_on_all and _savepoints_of(blocks) == self._savepoints
+
+    def __call__(self) -> None:
+        self._uncommitted -= 1
+        if not self._uncommitted:
+            self._message.set_progress(decode_progress(self.encoded))
+
+
+def _open_blocks() -> list[Any]:
+    """Return this thread's connections that are in an `atomic` block."""
+    return [connection for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
+
+
+def _savepoints_of(blocks: list[Any]) -> dict[Any, list[str | None]]:
+    return {connection: list(connection.savepoint_ids) for connection in blocks}
+
+
+def _latest_uncommitted(blocks: list[Any]) -> _Uncommitted | None:
+    """Return the last value that is waiting for a commit. A rollback removes its callback from Django's list."""
+    for connection in blocks:
+        for _, callback, _ in reversed(connection.run_on_commit):
+            if isinstance(callback, _Uncommitted):
+                return callback
+    return None
+
+
+@contextmanager
+def warning_of_lost_values(id: str) -> Iterator[None]:
+    """While this task runs, warn if a thread without a task sets progress. Guessing whose it is could give one task
+    the checkpoint of another.
+    """
+    _unwarned.add(id)
+    try:
+        yield
+    finally:
+        _unwarned.discard(id)
+
+
+def _warn_of_lost_value() -> None:
+    if _unwarned:
+        _unwarned.clear()
+        log.warning(
+            "the progress is not stored, because set_progress was called in a thread that has no task: "
+            "start the thread's work with contextvars.copy_context().run"
+        )

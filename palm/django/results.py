@@ -18,7 +18,7 @@ from palm.tasks.records import TaskTry
 from palm.tasks.table import StoredTask
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
-_ORDER_OPTIONS = ("key", "limit", "unique", "expires", "after")
+_ORDER_OPTIONS = ("key", "limit", "unique", "expires", "after", "when")
 _CLASS_NOTE = "exception class: "
 _CLASS_LINE = re.compile(rf"(?m)^[ |]*{_CLASS_NOTE}(\S+)\n")
 
@@ -37,7 +37,7 @@ class Call(NamedTuple):
     """The time that `enqueue` reported, which is before the row is written."""
 
     def order_options(self) -> dict[str, Any]:
-        """Return the values of `key`, `limit`, `unique`, `expires` and `after` that the task has."""
+        """Return the values of `key`, `limit`, `unique`, `expires`, `after` and `when` that the task has."""
         options = {name: getattr(self.task, name, None) for name in _ORDER_OPTIONS}
         return {name: value for name, value in options.items() if value not in (None, ())}
 

@@ -18,6 +18,7 @@ from django.db import connections
 
 from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
 from palm.django.catalog import TaskCatalog
+from palm.django.progress import warning_of_lost_values
 from palm.django.results import (
     Call,
     TaskNotDeployed,
@@ -32,7 +33,7 @@ from palm.django.schedules import stored_name
 from palm.django.server import Server, forbid_open_transactions
 from palm.django.statements import abort_statements_if_killed
 from palm.django.tasks_api import base, normalize_json, signals
-from palm.errors import JobCancelled, JournalError, Retry, did_you_mean
+from palm.errors import JobCancelled, JournalError, Retry, Snooze, did_you_mean
 from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.runtime.user_code.process_context import context_of
@@ -103,8 +104,9 @@ def worker_class(
                 stored = _read_current_task(self, mark)
                 result = stored_result(stored, _decode(payload, stored, self._palm_catalog))
                 can_retry = self.message.tries <= options.retries
+                retried: tuple[type[BaseException], ...] = (Retry, *options.retry_on) if can_retry else ()
                 with nullcontext() if options.timeout_ns is None else abort_statements_if_killed():
-                    return _execute(result, type(backend), (Retry, *options.retry_on) if can_retry else (), mark)
+                    return _execute(result, type(backend), (Snooze, *retried), mark)
             except KeyboardInterrupt as error:
                 replacement = TaskInterrupted("the task raised KeyboardInterrupt")
                 note_class(replacement, error)
@@ -164,7 +166,8 @@ def _execute(
         with forbid_open_transactions():  # here too, so that `task_finished` reports the failure
             mark(FUNCTION_MARK)
             try:
-                returned = task.call(*context, *result.args, **result.kwargs)
+                with warning_of_lost_values(result.id):
+                    returned = task.call(*context, *result.args, **result.kwargs)
             finally:
                 mark(OVERHEAD_MARK)
             value = normalize_json(returned)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from multidict import CIMultiDictProxy, istr
 
@@ -55,6 +55,11 @@ class ForwardedHeaders:
     def select_http(self, received: CIMultiDictProxy[str]) -> dict[str, str] | None:
         """Like `select`, but faster for an HTTP request that has no header to forward."""
         return self.select(received.items()) if any(map(received.__contains__, self._names)) else None
+
+    def differing(self, ours: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
+        """Return the names in `--forward-header` whose values differ between the headers of two messages."""
+        names = [name for lower, name in self._configured.items() if lower not in TRACE_HEADERS]
+        return [name for name in names if ours.get(name) != theirs.get(name)]
 
     def merge_into(self, begin: Begin, received: HeaderItems) -> Begin:
         """Merge the message headers that a WebSocket or gRPC client sent with the forwarded headers of its request.

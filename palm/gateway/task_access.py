@@ -1,4 +1,4 @@
-"""Applies the `callers=` option of functions to the tasks and schedules that the gateway accepts.
+"""Applies the `callers=` option of functions to the tasks and schedules that the gateway accepts or gives access to.
 
 A server checks calls itself. It cannot check a task, because it dispatches tasks with its own permissions.
 """
@@ -12,8 +12,9 @@ from contextlib import suppress
 
 from palm.core.instance import Instance
 from palm.core.route import Stage
-from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, RegistryTimeout, RegistryUnavailable
+from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, PalmError, RegistryTimeout, RegistryUnavailable
 from palm.gateway.remote import RemoteClient
+from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.rights import INTERNAL_FUNCTIONS, restriction_text
 from palm.wire.secure_record import parse_member_key
 
@@ -44,19 +45,38 @@ class TaskAccess:
             if self._client.has_credentials:
                 raise
             return  # without etcd's authentication every client is an operator, and tasks need only the journal
-        if engine.membership is None or engine.membership.state != "on" or engine.operates:
+        name = _restricted_name(engine)
+        if name is None:
             return
         if not all(stage.server in self._instances for stage in route):
             await self._refresh()
         elif time.monotonic() - self._listed_at > REFRESH_S:
             with suppress(*_NO_ANSWER):
                 await asyncio.wait_for(self._refresh(), REGISTRY_WAIT_S)
-        member = parse_member_key(engine.registration.key)
-        name = "" if member is None else member[1].name
         for stage in route:
-            for callers in self._restrictions(stage):
-                if name not in (*callers, stage.server):
-                    raise Forbidden(restriction_text(name, stage.server, stage.function, (*callers, stage.server)))
+            _require_caller(name, stage, self._restrictions(stage))
+
+    async def refuse_if_excluded(self, route: Sequence[Stage]) -> None:
+        """Raise Forbidden if a call along this route is known to be forbidden. An existing task must stay readable
+        while its server or the registry is down.
+        """
+        name = None
+        with suppress(PalmError, TimeoutError):
+            async with asyncio.timeout(REGISTRY_WAIT_S):
+                name = _restricted_name(await self._client.connect())
+                if name is not None and not self._is_up_to_date(route):
+                    await self._refresh()
+        if name is None:
+            return
+        for stage in route:
+            restrictions = []
+            with suppress(NoSuchServer, NoSuchFunction, Forbidden):  # they are unknown
+                restrictions = self._restrictions(stage)
+            _require_caller(name, stage, restrictions)
+
+    def _is_up_to_date(self, route: Sequence[Stage]) -> bool:
+        is_known = all(stage.server in self._instances for stage in route)
+        return is_known and time.monotonic() - self._listed_at <= REFRESH_S
 
     async def _refresh(self) -> None:
         self._listed_at = time.monotonic()
@@ -80,3 +100,17 @@ class TaskAccess:
                 "upgrade the server from PALM 0.3.0, or shorten the options to fit its 4 KiB registry record"
             )
         return [callers for options in published for function, callers in options if function == stage.function]
+
+
+def _restricted_name(engine: ClientEngine) -> str | None:
+    """Return the name under which `callers=` would have to list the gateway, or None if it may call everything."""
+    if engine.membership is None or engine.membership.state != "on" or engine.operates:
+        return None
+    member = parse_member_key(engine.registration.key)
+    return "" if member is None else member[1].name
+
+
+def _require_caller(name: str, stage: Stage, restrictions: Sequence[tuple[str, ...]]) -> None:
+    for callers in restrictions:
+        if name not in (*callers, stage.server):
+            raise Forbidden(restriction_text(name, stage.server, stage.function, (*callers, stage.server)))

@@ -10,7 +10,7 @@ from datetime import datetime
 from difflib import get_close_matches
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Mapping
 from urllib.parse import quote
 
 from aiohttp import web
@@ -31,6 +31,7 @@ from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
+from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
 MAX_INLINE_BYTES = 64 * 1024
@@ -102,26 +103,34 @@ class TaskRoutes:
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             task = await self._client.enqueue(route, payload, id=id, **options)
-            warning = "" if id != task.id else await self._check_repeat(task.id, parse_route(route), payload)
+            warning = ""
+            if id == task.id or options["unique"] is not None:
+                warning = await self._check_repeat(task.id, parse_route(route), payload, options["headers"] or {})
         body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
         return _accepted(request, body, *known, warning=warning)
 
-    async def _route_of(self, id: str) -> Route:
-        return await self._client.use_tasks(lambda table: table.route(id))
-
-    async def _check_repeat(self, id: str, route: Route, payload: bytes) -> str:
-        """Compare a request with the task that has its id. Refuses another route, and returns a warning for another
-        payload.
+    async def _check_repeat(self, id: str, route: Route, payload: bytes, headers: Mapping[str, str]) -> str:
+        """Compare a request with the task that stands for it. Refuses another route, and returns a warning for another
+        payload or other forwarded headers.
         """
-        with suppress(NoSuchTask):  # it has already expired
-            stored_route, stored_payload = await self._client.use_tasks(lambda table: table.request(id))
-            advice = "use a new id or Idempotency-Key"
-            if stored_route != route:
-                text = f"the id {id!r:.200} belongs to a task for another route: {advice}"
-                raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
-            if stored_payload != payload:
-                return f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {advice}"
-        return ""
+        try:
+            stored = await self._client.use_tasks(lambda table: table.request(id))
+        except NoSuchTask:  # it has already expired
+            return ""
+        advice, warnings = "use a new id or Idempotency-Key", []
+        if stored.route != route:
+            text = f"the id {id!r:.200} belongs to a task for another route: {advice}"
+            raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
+        if stored.payload != payload:
+            warnings.append(
+                f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {advice}"
+            )
+        if names := self._client.forwarded.differing(headers, stored.headers):
+            warnings.append(
+                f"the task {id!a:.200} exists with another value of {', '.join(names)}, and keeps it: "
+                "make that value part of the id or of unique"
+            )
+        return "; ".join(warnings)
 
     async def _list(self, request: web.Request) -> web.Response:
         _refuse_repeated(request, "state", "server", "function", "id")
@@ -216,17 +225,20 @@ class TaskRoutes:
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be true or false")
         options["overlap"] = overlap == "true"
         options["timezone"] = request.query.get("timezone", "UTC")
+        name = request.match_info["name"]
+        await self._require_schedule(request, name)  # which this one replaces
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
-            name = request.match_info["name"]
             schedule = await self._client.every(request.query["cron"], route, payload, name=name, **options)
         return _respond(request, asdict(schedule), "cron", "route", "timezone", "overlap", "keep")
 
     async def _unschedule(self, request: web.Request) -> web.Response:
         _require_call_or_operate(request)
-        if not await self._client.unschedule(name := request.match_info["name"]):
+        name = request.match_info["name"]
+        await self._require_schedule(request, name)
+        if not await self._client.unschedule(name):
             raise RequestRejected(HTTPStatus.NOT_FOUND, f"there is no schedule {name!r}; GET /schedules lists them")
         return web.Response(status=204)
 
@@ -242,7 +254,15 @@ class TaskRoutes:
 
     async def _require_task(self, request: web.Request, id: str) -> None:
         if Scope.OPERATE not in granted_scopes(request):
-            require_route(granted_scopes(request), list(map(str, await self._route_of(id))))
+            route = await self._client.use_tasks(lambda table: table.route(id))
+            require_route(granted_scopes(request), list(map(str, route)))
+            await self._access.refuse_if_excluded(route)
+
+    async def _require_schedule(self, request: web.Request, name: str) -> None:
+        if Scope.OPERATE not in granted_scopes(request):
+            route = await self._client.use_tasks(lambda table: Schedules(table.journal, table.namespace).route(name))
+            if route is not None:
+                await self._access.refuse_if_excluded(route)
 
     async def _wait(self, request: web.Request) -> tuple[TaskInfo, list[bytes]]:
         """Wait for the requested task to finish, and return the task and its results. The `wait` query parameter gives

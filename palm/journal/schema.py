@@ -210,10 +210,12 @@ STREAMS: Migration = (
 )
 
 
-def _guard(name: str, event: str, when: str, action: str, veto: str) -> Mapping[Dialect, Sequence[str]]:
+def _guard(
+    name: str, event: str, when: str, action: str, veto: str, timing: str = "BEFORE"
+) -> Mapping[Dialect, Sequence[str]]:
     """Return a trigger on `palm_tasks` that runs `action`, and then leaves the row alone if `veto` is true."""
     action = action and f"{action}; "
-    trigger = f"CREATE TRIGGER {name} BEFORE {event} ON palm_tasks FOR EACH ROW WHEN ({when})"
+    trigger = f"CREATE TRIGGER {name} {timing} {event} ON palm_tasks FOR EACH ROW WHEN ({when})"
     # With SECURITY DEFINER, a role that release 0.3.0 uses needs no rights to the new tables.
     function = (
         f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path "
@@ -444,8 +446,40 @@ TASK_RATES: Migration = (
     {"postgresql": [_grant_like_tasks("palm_task_rates")]},
 )
 
+CONDITIONS_AND_CHECKPOINTS: Migration = (
+    "ALTER TABLE palm_tasks ADD COLUMN run_when TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN when_ids TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN progress_input BYTEA",
+    "ALTER TABLE palm_tasks ADD COLUMN uncommitted_progress BYTEA",
+    """CREATE INDEX palm_tasks_undecided ON palm_tasks (namespace, number)
+        WHERE run_when IS NOT NULL AND finished_at IS NULL""",
+    # With the whole of `queue`, a route that only just fits into `palm_tasks_ready` would not fit here.
+    """CREATE INDEX palm_tasks_by_turn ON palm_tasks (namespace, server, SUBSTR(queue, 1, 200), resume_stage, due_at,
+        number) WHERE state = 'ready' AND key_limit IS NOT NULL""",
+    # Earlier releases see no parents of a task with `when`, and would unblock it.
+    _guard("palm_guard_when", "UPDATE OF is_blocked", "OLD.run_when IS NOT NULL AND NEW.is_blocked = 0", "", "TRUE"),
+    # A parent that is deleted without being done has failed for good, so its dependents need only wait for the others.
+    _guard(
+        "palm_keep_failure",
+        "DELETE",
+        "OLD.state <> 'done'",
+        "UPDATE palm_tasks SET run_when = 'ended' WHERE run_when = 'failed' "
+        "AND number IN (SELECT task FROM palm_task_parents WHERE parent = OLD.number)",
+        "FALSE",
+        timing="AFTER",
+    ),
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS, CLAIMS, UNIQUE_LIMIT_PROGRESS, TASK_RATES)
+ADDITIONS: Sequence[Migration] = (
+    TASK_OPTIONS,
+    STREAM_REPLAYS,
+    DJANGO_TASKS,
+    CLAIMS,
+    UNIQUE_LIMIT_PROGRESS,
+    TASK_RATES,
+    CONDITIONS_AND_CHECKPOINTS,
+)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

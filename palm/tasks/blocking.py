@@ -19,10 +19,10 @@ from typing import Callable, Collection
 
 from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
-from palm.ports.journal import Dialect
+from palm.tasks.conditions import IS_UNDECIDED, decide
 from palm.tasks.notices import CHECK
 from palm.tasks.records import FAILED_STAGE, NOWHERE, parse_queue
-from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
+from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column, listed_ids
 
 CAN_EXPIRE = "start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')"
 """The condition of the index `palm_tasks_by_deadline`. A task whose process crashed counts as started."""
@@ -51,7 +51,8 @@ MAX_UNBLOCKED_TASKS = 32
 
 def _has_no_parents(table: str) -> str:
     """Return the SQL condition that a task waits for none of the tasks in its `after=`."""
-    return f"{table}.after_ids IS NULL AND (SELECT MIN(parent_id) FROM {_EDGES} WHERE task = {table}.number) IS NULL"
+    has_no_edges = f"(SELECT MIN(parent_id) FROM {_EDGES} WHERE task = {table}.number) IS NULL"
+    return f"{table}.after_ids IS NULL AND {table}.run_when IS NULL AND {has_no_edges}"
 
 
 def next_blocked(number: str) -> str:
@@ -125,6 +126,7 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     """
     run = partial(tx.defer_for_tasks, numbers=numbers)
     parent = "FROM palm_tasks AS parent WHERE parent.number = edge.parent"
+    listed = listed_ids(tx.dialect, "task.after_ids")
     tx.defer_namespace_lock()
     run(
         "UPDATE palm_tasks SET needs_check = 2 "
@@ -134,7 +136,7 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
     run(
         f"INSERT INTO {_EDGES} (task, parent_id, parent) SELECT task.number, listed.value, COALESCE((SELECT number "
         "FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value AND (number < task.number OR "
-        f"state = 'done')), 0) FROM {_with_after_ids(tx)} WHERE task.number IN ({_LOCKED})"
+        f"state = 'done')), 0) FROM palm_tasks AS task, {listed} WHERE task.number IN ({_LOCKED})"
     )
     run(
         "UPDATE palm_tasks SET is_watched = 1 WHERE number IN (SELECT number FROM palm_tasks WHERE is_watched = 0 AND "
@@ -181,11 +183,13 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
         f"UNION ALL SELECT {WAITING} FROM palm_tasks WHERE number IN ({_AFFECTED_WITHOUT_KEY})"
     )
     tx.notify_waiting(tx.for_tasks(unblocked, numbers, tx.namespace))
-    left = dict[int, str](
-        tx.for_tasks(
-            f"SELECT number, server FROM palm_tasks WHERE needs_check = 1 AND number IN ({_AFFECTED})", numbers
-        )
+    affected = tx.for_tasks(
+        f"SELECT number, server, needs_check, {IS_UNDECIDED} FROM palm_tasks "
+        f"WHERE (needs_check = 1 OR run_when IS NOT NULL) AND number IN ({_AFFECTED})",
+        numbers,
     )
+    changed = set(decide(tx, [number for number, _, _, is_undecided in affected if is_undecided]))
+    left = {number: server for number, server, needs_check, _ in affected if needs_check or number in changed}
     for server in sorted(set(left.values())):
         tx.notify(server, f"{CHECK} {min(left)}")
     rows = tx.for_tasks(
@@ -213,22 +217,13 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
 
 def missing_parent(tx: TaskTransaction, number: int) -> str | None:
     """Return an id in the `after=` of a new task that no earlier task has."""
+    listed = listed_ids(tx.dialect, "COALESCE(task.after_ids, task.when_ids)")
     rows = tx.execute(
-        f"SELECT listed.value FROM {_with_after_ids(tx)} WHERE task.number = ? AND (SELECT number FROM "
+        f"SELECT listed.value FROM palm_tasks AS task, {listed} WHERE task.number = ? AND (SELECT number FROM "
         "palm_tasks WHERE namespace = task.namespace AND id = listed.value AND number < task.number) IS NULL LIMIT 1",
         [number],
     )
     return rows[0][0] if rows else None
-
-
-def _with_after_ids(tx: TaskTransaction) -> str:
-    return f"palm_tasks AS task, {listed_parents(tx.dialect)}"
-
-
-def listed_parents(dialect: Dialect) -> str:
-    """Return the SQL table `listed`, whose `value` is each id in the `after_ids` of `task`."""
-    each = "json_each(task.after_ids)" if dialect == "sqlite" else "json_array_elements_text(task.after_ids::JSON)"
-    return f"{each} AS listed"
 
 
 def replay(tx: TaskTransaction, numbers: Collection[int], routes: Collection[Route] | None = None) -> list[int]:

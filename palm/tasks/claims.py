@@ -12,6 +12,7 @@ from typing import Callable, Iterable, Sequence
 
 import msgspec
 
+from palm.core.limits import WINDOW_BYTES
 from palm.errors import DeadLettered, FateUnknown
 from palm.ports.journal import Row
 from palm.tasks import blocking
@@ -35,11 +36,8 @@ MAX_SHARED_CRASHES = 10
 
 MAX_JOINED_RESULTS_BYTES = 1 << 20
 
-TURN_WINDOW_TASKS = 256
-"""How far into a lane a claim looks for tasks that have waited longer than those of a key with a `limit`."""
-
-TURN = "CASE WHEN key_limit IS NULL THEN CAST(? AS DOUBLE PRECISION) ELSE due_at END"
-"""Since when a ready task has waited for its turn. The parameter is the lane's entry in `Claims.plain_turn_at`."""
+HAS_LIMIT = "key_limit IS NOT NULL AND SUBSTR(queue, 1, 200) = SUBSTR(?, 1, 200)"
+"""Selects a lane's ready tasks in the index `palm_tasks_by_turn`. The parameter is the lane's key."""
 
 PROCESS_DIED = "the process died or disconnected"
 
@@ -58,6 +56,11 @@ _NEXT_STAGE = (
     "resume_stage = ?, resume_payload = ?, is_split = ?, replay_from = COALESCE(?, replay_from), "
     "failed_tries = 0, crashes = 0, start_by = NULL"
 )
+_TO_CLAIM = "number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL"
+
+_UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
+"""A checkpoint without a digest holds only until an earlier stage runs again. It then gets one that matches nothing."""
+
 _IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
 
 
@@ -72,7 +75,7 @@ class Claims:
         self._dispatcher = dispatcher
         self.plain_turn_at: dict[Lane, float] = {}
         """For each lane whose last claim had a task with a `limit`, since when the tasks without one have waited. Such
-        a lane is claimed in the order of `TURN`, and not of row numbers.
+        a lane is claimed in the order of `select_next`, and not of row numbers.
         """
 
     # -- ready tasks --------------------------------------------------------------------------------------------------
@@ -107,51 +110,91 @@ class Claims:
         limit: int,
         where: str = "TRUE",
         *values: object,
+        order: str = "",
     ) -> list[Row]:
         """Lock and return the lane's first ready tasks from row number `first` on. A paused lane counts as empty."""
         # The query uses a range because `queue = ?` can make PostgreSQL scan the primary key, with all finished tasks.
-        of_lane, order = "queue >= ? AND queue <= ? AND resume_stage = ?", "queue, number"
+        of_lane, by_number = "queue >= ? AND queue <= ? AND resume_stage = ?", "queue, number"
         if lane.stage:
             of_lane += f" AND resume_stage > 0 AND is_split = {lane.is_split}"
-            order = "queue, resume_stage, is_split, number"
-        oldest = (
-            f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
-            f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
-            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ?"
-        )
-        values = *self._server_key, lane.key, lane.key, lane.stage, first, *values, tx.namespace, lane.key, lane.key
-        if lane not in self.plain_turn_at:
-            return tx.execute(f"SELECT {columns} {oldest} {tx.skip_locked}", [*values, limit])
-        # A key with a backlog and a `limit` always has an old task ready, and by row number would take every slot. Its
-        # tasks therefore queue from when they were unblocked. The outer conditions are for a row that has just changed.
+            by_number = "queue, resume_stage, is_split, number"
         return tx.execute(
-            f"SELECT {columns} FROM palm_tasks WHERE number {tx.is_among(f'SELECT number {oldest}')} "
-            "AND state || '' = 'ready' AND server || '' = ? AND resume_stage = ? AND holder IS NULL "
-            f"ORDER BY {TURN}, number LIMIT ? {tx.skip_locked}",
-            [*values, limit + TURN_WINDOW_TASKS, self._server, lane.stage, self.plain_turn_at[lane], limit],
+            f"SELECT {columns} FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
+            f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
+            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order or by_number} LIMIT ? {tx.skip_locked}",
+            [
+                *self._server_key,
+                lane.key,
+                lane.key,
+                lane.stage,
+                first,
+                *values,
+                tx.namespace,
+                lane.key,
+                lane.key,
+                limit,
+            ],
         )
 
-    def claim(
-        self, tx: TaskTransaction, lane: Lane, first: int, count: int, max_bytes: int, where: str, *values: object
-    ) -> tuple[list[Claim], bool]:
-        """Claim up to `count` of the lane's tasks that match `where`, stopping once their payloads total `max_bytes`.
-        Also returns whether the lane may have more.
+    def select_next(
+        self,
+        tx: TaskTransaction,
+        columns: str,
+        lane: Lane,
+        first: int,
+        limit: int,
+        where: str = "TRUE",
+        *values: object,
+    ) -> list[Row]:
+        """Like `select_ready`, but return the tasks whose turn it is.
+
+        A key with a backlog and a `limit` always has an old task ready, and by row number would take every slot. Its
+        tasks therefore queue from when they were unblocked. All tasks without a limit share one place in that queue.
         """
-        columns = "number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL"
-        ready, is_whole = self.select_ready(tx, columns, lane, first, count, where, *values), {}
-        for number, size, was_claimed_whole in ready:
-            if max_bytes > 0:
-                is_whole[number] = bool(was_claimed_whole)
-                max_bytes -= size
+        plain_turn_at = self.plain_turn_at.get(lane)
+        if plain_turn_at is None:
+            return self.select_ready(tx, columns, lane, first, limit, where, *values)
+        is_limited = f"{where} AND {HAS_LIMIT}"
+        limited = self.select_ready(
+            tx, f"due_at, {columns}", lane, first, limit, is_limited, *values, lane.key, order="due_at, number"
+        )
+        before = [row[1:] for row in limited if row[0] < plain_turn_at]
+        if len(before) == limit:
+            return before
+        is_plain = f"{where} AND key_limit IS NULL"
+        plain = self.select_ready(tx, columns, lane, first, limit - len(before), is_plain, *values)
+        if not plain:  # this search has read all tasks with a limit, so repeat it only once in a round
+            self.plain_turn_at[lane] = tx.now
+        behind = [row[1:] for row in limited[len(before) :]]
+        return [*before, *plain, *behind][:limit]
+
+    def claim(
+        self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str = "TRUE", *values: object
+    ) -> tuple[list[Claim], bool]:
+        """Claim up to `count` of the lane's tasks that match `where`. Also returns whether the lane may have more."""
+        ready = self.select_next(tx, _TO_CLAIM, lane, first, count, where, *values)
+        fitting = _within_window(ready)
+        return self._start(tx, lane, fitting), len(ready) >= count or len(fitting) < len(ready)
+
+    def claim_listed(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
+        """Claim those of the lane's tasks that are still ready, whatever their turn."""
+        is_listed = f"number IN ({', '.join(map(str, numbers))})"
+        ready = self.select_ready(tx, _TO_CLAIM, lane, min(numbers), len(numbers), is_listed)
+        return self._start(tx, lane, _within_window(ready))
+
+    def _start(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row]) -> list[Claim]:
+        """Claim tasks that are locked. `ready` has the columns `_TO_CLAIM`."""
+        is_whole = {number: bool(was_claimed_whole) for number, _, was_claimed_whole in ready}
         # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
         rows = tx.for_tasks(
             "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
             "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
             "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
+            f"progress_input = {_UNKNOWN_IF_COMPUTED_AGAIN}, "
             "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END "
             "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
             "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
-            "key_limit, progress, progress_stage, holder",
+            "key_limit, progress, progress_stage, progress_input, holder",
             is_whole,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
@@ -163,7 +206,7 @@ class Claims:
         if len(claims) < len(is_whole):
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
         self._take_turns(tx, lane, claims)
-        return claims, len(ready) >= count or len(is_whole) < len(ready)
+        return claims
 
     def _take_turns(self, tx: TaskTransaction, lane: Lane, claims: Sequence[Claim]) -> None:
         """Follow up on claims that involve a `limit`, and choose the order of the lane's next claim."""
@@ -267,19 +310,25 @@ class Claims:
     def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
         sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
         started_at = dict[int, float](tx.for_tasks(sql, [outcome.claim.number for outcome in outcomes]))
-        failed, overdue, retried, waiting = list[Row](), list[Row](), list[Row](), list[Row]()
-        for claim, error, retry, is_running, is_past_once in outcomes:
+        failed, overdue, retried, waiting, snoozed = list[Row](), list[Row](), list[Row](), list[Row](), list[Row]()
+        for outcome in outcomes:
+            claim, error, retry, is_running, is_past_once = outcome
             entry = encode_try(
                 tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(claim.number)
             )
-            last = entry, self._dispatcher, *claim.claim_id
+            last = "" if outcome.is_snooze else entry, self._dispatcher, *claim.claim_id
             if retry is None:
                 row = *tx.failure_values(error), NOWHERE if is_past_once else None, *last
                 (overdue if is_running else failed).append(row)
             else:
                 stored = tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload
-                is_wait = retry.tries == claim.failed_tries  # for a deploy, so the function has not started
-                (waiting if is_wait else retried).append((*stored, FAILED_STAGE if is_past_once else None, *last))
+                row = *stored, FAILED_STAGE if is_past_once else None, *last
+                if outcome.is_snooze:
+                    snoozed.append(row)
+                elif retry.tries == claim.failed_tries:  # a wait for a deploy, so the function has not started
+                    waiting.append(row)
+                else:
+                    retried.append(row)
         shared = f"replay_from = COALESCE(?, replay_from), history = history || ? WHERE {_IS_CURRENT}"
         fail = f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
         _update(tx, f"{fail}, {shared}", overdue)
@@ -289,6 +338,7 @@ class Claims:
             f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
         )
         _update(tx, f"{delay}, start_by = NULL, crashes = 0, {shared}", retried)
+        _update(tx, f"{delay}, start_by = NULL, crashes = 0, attempts = attempts - 1, {shared}", snoozed)
         _update(tx, f"{delay}, {shared}", waiting)
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
@@ -303,10 +353,11 @@ class Claims:
 
     def undo(self, tx: TaskTransaction, claims: Iterable[ClaimId]) -> None:
         """Return tasks that have not started to their lanes, as if they had never been claimed."""
+        has_run = "attempts > 1 OR resume_stage > 0 OR progress IS NOT NULL"  # a snooze does not count as an attempt
         for serial, numbers in _by_serial(claims).items():
             tx.update_waiting(
                 "state = 'ready', attempts = attempts - 1, "
-                f"started_at = CASE WHEN attempts > 1 OR resume_stage > 0 THEN started_at END, {_RELEASE}",
+                f"started_at = CASE WHEN {has_run} THEN started_at END, {_RELEASE}",
                 numbers,
                 *(self._dispatcher, serial),
                 where=f"{_IS_RUNNING} AND holder = ? AND claim = ?",
@@ -415,6 +466,16 @@ class Claims:
 def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:
     if rows:
         tx.raw.executemany(f"UPDATE palm_tasks SET {changes}", rows)
+
+
+def _within_window(ready: Sequence[Row]) -> Sequence[Row]:
+    """Return the first tasks, up to the one with which their payloads reach `WINDOW_BYTES`."""
+    total = 0
+    for count, (_, size, _) in enumerate(ready, 1):
+        total += size
+        if total >= WINDOW_BYTES:
+            return ready[:count]
+    return ready
 
 
 def _by_serial(claims: Iterable[ClaimId]) -> dict[int, list[int]]:

@@ -49,7 +49,7 @@ from palm.ports.journal import journal_timeout
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
-from palm.tasks import blocking, notices, timers
+from palm.tasks import blocking, conditions, notices, timers
 from palm.tasks.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.last_chance import LastChance
@@ -151,6 +151,8 @@ class Dispatcher:
         """The time before which all delayed tasks have been made ready."""
         self._check_from: int | None = None
         """The row number from which there may be tasks to settle, or None if there are none."""
+        self._undecided_from = 0
+        """The row number from which the next sweep looks at the tasks with `when`."""
         self._must_scan = False
         """Whether there may be ready or delayed tasks that `_lanes` and `_due_at` do not know about."""
         self._must_expire = False
@@ -596,6 +598,7 @@ class Dispatcher:
             if missing_s >= MISSING_FUNCTION_WAIT_S:
                 self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
         self._scan(tx)
+        self._undecided_from = conditions.decide_some(tx, self._undecided_from)
         self._check_from = min(blocking.unchecked(tx, 0), default=None)
         self._must_expire = bool(blocking.past_deadline(tx, server))
         self._must_delete = bool(timers.past_keep(tx, server, 1))

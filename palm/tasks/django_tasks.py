@@ -17,7 +17,7 @@ from palm.errors import HandlerFailed, PalmError
 from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
-from palm.tasks.claims import TURN, TURN_WINDOW_TASKS, Claims
+from palm.tasks.claims import HAS_LIMIT, Claims
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
 from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
@@ -36,6 +36,9 @@ NOT_DEPLOYED = "TaskNotDeployed"
 
 MAX_NAMED_TASKS = 500
 """How many tasks that release 0.4.0 has stored get their names in one transaction."""
+
+SPARE_TURNS = 256
+"""How many more tasks of a name are listed than there is room for. Some may be locked, or lack a child."""
 
 _OF_LANE = "FROM palm_tasks WHERE namespace = ? AND server = ? AND queue = ? AND state = 'ready' AND name <> ''"
 
@@ -91,7 +94,7 @@ class DjangoTasks:
         for other, until in self._awaited_until.items():
             if other.queue.priority > lane.queue.priority and until > tx.now:
                 return [], first, tx.now + CHILD_POLL_S
-        head = self._claims.select_ready(tx, "number, name, crashes", lane, first, count)
+        head = self._claims.select_next(tx, "number, name, crashes", lane, first, count)
         if not head:
             return [], first, inf
         sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
@@ -99,16 +102,12 @@ class DjangoTasks:
         tasks = [Wanted(name, crashes > 0) for _, name, crashes in head]
         is_plain = all(task.name and task.name not in paused and not self._rate_of(task.name) for task in tasks)
         if is_plain and self.children.can_start(tasks):
-            claims = self._claim(tx, lane, [number for number, _, _ in head])
+            claims = self._claims.claim_listed(tx, lane, [number for number, _, _ in head])
             more_at = tx.now if len(head) == count or len(claims) < len(head) else inf
             return claims, claims[-1].number + 1 if claims else first, more_at
         chosen, more_at = self._choose(tx, lane, count, paused)
-        claims = [claim for number in chosen for claim in self._claim(tx, lane, [number])]
+        claims = [claim for number in chosen for claim in self._claims.claim_listed(tx, lane, [number])]
         return claims, head[0][0], more_at
-
-    def _claim(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
-        is_listed = f"number IN ({', '.join(map(str, numbers))})"
-        return self._claims.claim(tx, lane, min(numbers), len(numbers), WINDOW_BYTES, is_listed)[0]
 
     def _rate_of(self, name: str) -> float:
         options = self.children.options_of(name)
@@ -132,8 +131,7 @@ class DjangoTasks:
             if name in paused:
                 continue
             if lane in self._claims.plain_turn_at:
-                sql = f"SELECT {TURN}, number {_OF_LANE} AND name = ? ORDER BY number LIMIT {count + TURN_WINDOW_TASKS}"
-                turns[name] = iter(sorted(tx.execute(sql, [self._claims.plain_turn_at[lane], *values, name])))
+                turns[name] = iter(self._turns_of(tx, lane, name, count + SPARE_TURNS))
             add_next(name, number)
         numbers, starting, awaited, skipped = list[int](), list[Wanted](), list[Wanted](), list[Wanted]()
         while heads and len(starting) + len(awaited) < count:
@@ -172,6 +170,16 @@ class DjangoTasks:
             more_at = min(more_at, tx.now + (CHILD_POLL_S if awaited else SKIPPED_POLL_S))
             self._instance.host.submit(partial(self.children.prepare, [*starting, *awaited, *skipped]))
         return numbers, tx.now if numbers else more_at
+
+    def _turns_of(self, tx: TaskTransaction, lane: Lane, name: str, count: int) -> list[Row]:
+        """List the name's next tasks in the order of `Claims.select_next`: the start of each wait, and the row."""
+        of_name, values = f"{_OF_LANE} AND name = ?", [tx.namespace, self._instance.name, lane.key, name]
+        limited = tx.execute(
+            f"SELECT due_at, number {of_name} AND resume_stage = ? AND {HAS_LIMIT} ORDER BY due_at, number LIMIT ?",
+            [*values, lane.stage, lane.key, count],
+        )
+        plain = tx.execute(f"SELECT number {of_name} AND key_limit IS NULL ORDER BY number LIMIT ?", [*values, count])
+        return sorted([*limited, *((self._claims.plain_turn_at[lane], number) for (number,) in plain)])
 
     def _first_of_each_name(self, tx: TaskTransaction, values: Sequence[str]) -> list[tuple[int, str]]:
         """Return the row number of each name's oldest ready task. This costs one index lookup for each name."""
@@ -214,7 +222,8 @@ class DjangoTasks:
     def on_stored(self, outcomes: Sequence[Outcome]) -> None:
         """Tell the project about the tasks that could not report their own end."""
         for outcome in outcomes:
-            if isinstance(outcome, Crashed) or (isinstance(outcome, Failed) and not is_raised_by_task(outcome.error)):
+            was_killed = isinstance(outcome, Failed) and not (outcome.is_snooze or is_raised_by_task(outcome.error))
+            if was_killed or isinstance(outcome, Crashed):
                 self._instance.host.submit(partial(self.children.report_end, _name_of(outcome.claim), outcome.claim.id))
 
 

@@ -265,7 +265,7 @@ class LocalRunner:
         self._claims.update(zip(sequences, claims, strict=True))
         form = StringForm.OTHER if state.lane.stage else state.declared.argument
         payloads: list[Payload] = [convert(claim.payload, StringForm(claim.form), form) for claim in claims]
-        metadata = dict(zip(sequences, map(Claim.message_metadata, claims), strict=True))
+        metadata = dict(zip(sequences, [claim.message_metadata(is_local=True) for claim in claims], strict=True))
         if expiries := [claim.start_by for claim in claims if claim.start_by is not None]:
             start_by = min(start_by, self._host.now() + int(min(expiries) * 1e9) - self._host.wall())
         batch = Batch(state.header(start_by=start_by), 0, sequences, payloads, tries=tries, metadata=metadata)
@@ -307,7 +307,7 @@ class LocalRunner:
                 outcomes.append(outcome)
         ran = len(claims) - statuses.count(Status.CANCELLED) - statuses.count(Status.BUSY)
         state.pace.remove(len(claims), ran, self._host.now())
-        failures = [outcome for outcome in outcomes if type(outcome) is Failed] if finished.statuses else []
+        failures = [one for one in outcomes if type(one) is Failed and not one.is_snooze] if finished.statuses else []
         self._count_failures(state.lane.target.function, failures, ran)
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         self._end(outcomes)

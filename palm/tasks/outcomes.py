@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import NamedTuple, Sequence
 
 from palm.core.message import Failure, Payload, Status, StoredRetry
 from palm.core.route import Route
-from palm.errors import FateUnknown, PalmError, with_definite
+from palm.errors import SNOOZED, FateUnknown, PalmError, with_definite
 from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
-from palm.tasks.progress import FENCE
+from palm.tasks.progress import DIGEST_BYTES, FENCE
 from palm.tasks.records import Lane
 from palm.wire.failure import decode_failure
 from palm.wire.metadata import encode_task_metadata
@@ -39,6 +40,7 @@ class Claim(NamedTuple):
     limit: int | None
     progress: bytes | None
     progress_stage: int | None
+    progress_input: bytes | None
     claimed_at: float
     was_claimed_whole: bool
 
@@ -51,14 +53,30 @@ class Claim(NamedTuple):
         """Identifies the task in the store's increments. A row number alone would repeat in another journal."""
         return f"{self.number} {self.enqueued_at}"
 
-    def message_metadata(self) -> bytes:
+    @property
+    def checkpoint(self) -> bytes | None:
+        """The stored progress, if this stage has set it for this input. The parts of a split have none of their own."""
+        if self.progress_stage != self.lane.stage or self.lane.is_split:
+            return None
+        if self.lane.stage and self.progress_input not in (None, self._input_digest()):
+            return None
+        return self.progress
+
+    def _input_digest(self) -> bytes:
+        return sha256(self.payload).digest()[:DIGEST_BYTES]
+
+    def message_metadata(self, *, is_local: bool = False) -> bytes:
+        """Return the metadata of the stage's message. `is_local` means that it runs on the dispatcher's instance."""
+        fence, checkpoint = FENCE.pack(self.number, self.claimed_at, self.crashes), self.checkpoint
+        if is_local and self.lane.stage:  # another instance may be of an earlier release, or run further stages
+            fence += self._input_digest()
         # Concatenating encoded protobuf messages merges their fields.
         return self.metadata + encode_task_metadata(
             id=self.id,
             origin=self.origin,
-            fence=FENCE.pack(self.number, self.claimed_at, self.crashes),
-            progress=self.progress,
-            progress_stage=self.progress_stage,
+            fence=fence,
+            progress=checkpoint,
+            progress_stage=self.lane.stage if checkpoint else None,
         )
 
 
@@ -89,6 +107,11 @@ class Failed(NamedTuple):
     is_running: bool = False
     is_past_once: bool = False
 
+    @property
+    def is_snooze(self) -> bool:
+        """Whether the function has only asked to run again later, which is not a try."""
+        return self.retry is not None and getattr(self.error, "kind", "") == SNOOZED
+
 
 class Crashed(NamedTuple):
     """The process that ran the function, which is not the dispatcher's own, has died or disconnected."""
@@ -116,7 +139,7 @@ def counted_as(outcome: Outcome) -> str:
     """Return the field of `RouteCounts` for an outcome, or "" if it does not count."""
     if isinstance(outcome, Finished):
         return "succeeded" if outcome.is_final else ""
-    if isinstance(outcome, Failed):
+    if isinstance(outcome, Failed) and not outcome.is_snooze:
         return "redelivered" if outcome.retry else "failed"
     return "redelivered" if isinstance(outcome, Crashed) else ""
 

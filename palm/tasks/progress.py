@@ -4,6 +4,9 @@ A function's message carries a `fence` that names its claim: the task's row, whe
 it had then. Every release changes the second when it claims the task again, and the third when it takes the task over.
 A value is stored only if neither has happened. Unlike `holder`, the fence still matches once the outcome is stored, so
 a last value that arrives after its outcome is not lost.
+
+A checkpoint belongs to its stage's input, which a replay of a later stage may change. The fence of such a stage
+therefore ends with a digest of the input, which is stored with the value. See `Claim.checkpoint`.
 """
 
 from __future__ import annotations
@@ -13,17 +16,22 @@ import time
 from math import inf
 from typing import Callable, Collection
 
+from palm.ports.child import UNCOMMITTED_END
 from palm.tasks.transaction import TaskTransaction
 
 STORE_INTERVAL_S = 0.5
 """The shortest time between two writes of a running task's progress, however often its function sets it."""
 
 FENCE = struct.Struct("<qdi")
+DIGEST_BYTES = 16
 
 Reports = dict[tuple[bytes, int], bytes]
 """Encoded values, by fence and stage."""
 
-_STORE = "UPDATE palm_tasks SET progress = ?, progress_stage = ? WHERE number = ? AND started_at = ? AND crashes <= ?"
+_STORE = (
+    "UPDATE palm_tasks SET progress = ?, uncommitted_progress = ?, progress_stage = ?, progress_input = ? "
+    "WHERE number = ? AND started_at = ? AND crashes <= ?"
+)
 
 
 class ProgressReports:
@@ -36,7 +44,7 @@ class ProgressReports:
         self._stored_at = -inf
 
     def add(self, fence: bytes, stage: int, value: bytes) -> None:
-        if len(fence) != FENCE.size:  # any client can send metadata
+        if len(fence) not in (FENCE.size, FENCE.size + DIGEST_BYTES):  # any client can send metadata
             return
         self._latest[fence, stage] = value
         if not self._has_woken:
@@ -56,13 +64,17 @@ class ProgressReports:
         if is_due:
             self._stored_at = time.monotonic()
         stored, rows = {}, []
-        for (fence, stage), value in self._latest.copy().items():
-            number, claimed_at, crashes = FENCE.unpack(fence)
+        for (fence, stage), value in sorted(self._latest.copy().items(), key=_claim_and_stage):
+            number, claimed_at, crashes = FENCE.unpack_from(fence)
             if is_due or number in (ended or ()):
                 stored[fence, stage] = value
-                rows.append((number, claimed_at, crashes, stage, value))
+                uncommitted, _, checkpoint = value.rpartition(UNCOMMITTED_END)
+                digest = fence[FENCE.size :]
+                rows.append(
+                    (checkpoint or None, uncommitted or None, stage, digest or None, number, claimed_at, crashes)
+                )
         if rows:
-            tx.raw.executemany(_STORE, [(value, stage, *fence) for *fence, stage, value in sorted(rows)])
+            tx.raw.executemany(_STORE, rows)
         return stored
 
     def forget(self, stored: Reports) -> None:
@@ -73,3 +85,9 @@ class ProgressReports:
             # Removing first, and putting back only if absent, cannot drop a value that another thread sets meanwhile.
             if (latest := self._latest.pop(key)) is not value:
                 self._latest.setdefault(key, latest)
+
+
+def _claim_and_stage(report: tuple[tuple[bytes, int], bytes]) -> tuple[object, ...]:
+    """Return the order in which to lock the rows, and in which one task's values were set."""
+    (fence, stage), _ = report
+    return *FENCE.unpack_from(fence), stage

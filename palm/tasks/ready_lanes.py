@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from math import inf
 
-from palm.core.limits import WINDOW_BYTES
 from palm.errors import PalmError
 from palm.tasks.claims import Claims
 from palm.tasks.django_tasks import DjangoTasks
@@ -78,7 +77,7 @@ class ReadyLanes:
         where, values = (
             ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
         )
-        claims, has_more = self._claims.claim(tx, lane, self._first[lane], count, WINDOW_BYTES, where, *values)
+        claims, has_more = self._claims.claim(tx, lane, self._first[lane], count, where, *values)
         if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
         if not has_more:
@@ -86,7 +85,7 @@ class ReadyLanes:
         return claims
 
     def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> list[Claim]:
-        return self._claims.claim(tx, lane, self._first[lane], count, WINDOW_BYTES, "key IS NULL")[0]
+        return self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")[0]
 
     def move(self, tx: TaskTransaction, lane: Lane, server: str) -> None:
         if not self._claims.move(tx, lane, self._first[lane], server):

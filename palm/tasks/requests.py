@@ -9,7 +9,7 @@ import time
 from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import islice
-from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
+from typing import Any, Iterable, Iterator, Literal, Mapping, NamedTuple, Protocol, Sequence, TypedDict, get_args
 from uuid import UUID
 
 import msgspec
@@ -63,6 +63,7 @@ class HasId(Protocol):
 
 
 After = TaskId | HasId | Iterable[TaskId | HasId]
+When = Literal["done", "failed", "ended"]
 
 
 class TaskOptions(TypedDict, total=False):
@@ -75,6 +76,7 @@ class TaskOptions(TypedDict, total=False):
     limit: int | None
     unique: TaskId | None
     after: After | None
+    when: When
     priority: int
     keep: Duration | None
     headers: Mapping[str, str] | None
@@ -106,6 +108,7 @@ class Request(NamedTuple):
     after_ids: str | None = None
     limit: int | None = None
     unique: str | None = None
+    when: When = "done"
 
     @property
     def can_absorb(self) -> bool:
@@ -156,7 +159,11 @@ class Request(NamedTuple):
         # A task with a given id may exist already, and so cannot stand for the others.
         flags_first = self.key is not None and self.after_ids is None and not any(task.id for task in tasks)
         if is_blocked:
-            columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if is_delayed else None}
+            columns |= {"key": self.key, "not_before": due_at if is_delayed else None}
+            if self.when == "done":
+                columns["after_ids"] = self.after_ids
+            else:
+                columns |= {"when_ids": self.after_ids, "run_when": self.when}
             columns |= {"is_blocked": 1, "is_watched": int(self.key is not None), "key_limit": self.limit}
             columns["needs_check"] = None if flags_first else 1
             columns = {name: value for name, value in columns.items() if value is not None}
@@ -247,6 +254,7 @@ def request_for(
     limit: int | None = None,
     unique: TaskId | None = None,
     after: After | None = None,
+    when: When = "done",
     priority: int = 0,
     keep: Duration | None = KEEP_S,
     headers: Mapping[str, str] | None = None,
@@ -260,6 +268,9 @@ def request_for(
         raise BadRequest(f"expires is {expires!r:.80}; it must not be negative")
     if limit is not None and key is None:
         raise BadRequest("limit needs a key, because it is the number of tasks with that key that may run at once")
+    after_ids = None if after is None else _after_ids(after)
+    if check_when(when) != "done" and after_ids is None:
+        raise BadRequest(f"when={when!r} needs after=, with at least one task whose outcome it refers to")
     keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
     if keep_s < 0:
         raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
@@ -272,10 +283,17 @@ def request_for(
         expires_s,
         _timestamp("expires", expires) if isinstance(expires, datetime) else None,
         None if key is None else check_id(key, "key"),
-        None if after is None else _after_ids(after),
+        after_ids,
         None if limit is None else check_limit(limit),
         None if unique is None else check_id(unique, "unique value"),
+        when,
     )
+
+
+def check_when(when: When) -> When:
+    if when not in get_args(When):
+        raise BadRequest(f"when is {when!r:.80}; it must be 'done', 'failed' or 'ended'")
+    return when
 
 
 def check_limit(limit: int) -> int:

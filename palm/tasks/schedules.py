@@ -16,6 +16,7 @@ from math import inf
 from typing import Collection, Iterable, Iterator, Mapping
 
 from palm.core.pickling import accept_older_pickles
+from palm.core.route import Route
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
@@ -131,6 +132,14 @@ class Schedules:
             for name, cron, zone, queue, at, server, payload in rows
             for route in [parse_queue(queue).text]
         ]
+
+    def route(self, name: str) -> Route | None:
+        """Return the route of a schedule, or None if there is none of this name."""
+        with self._journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT queue FROM palm_schedules WHERE namespace = ? AND name = ?", [self._namespace, name]
+            )
+        return parse_queue(rows[0][0]).route if rows else None
 
     def remove(self, name: str) -> bool:
         with self._journal.transaction() as tx:

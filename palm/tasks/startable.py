@@ -7,7 +7,8 @@ and so would never make an autoscaler start one.
 from __future__ import annotations
 
 from palm.ports.journal import Dialect
-from palm.tasks.blocking import SPARE_SLOTS, listed_parents, next_blocked
+from palm.tasks.blocking import SPARE_SLOTS, next_blocked
+from palm.tasks.transaction import listed_ids
 
 _SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
 
@@ -21,7 +22,7 @@ _HAS_TURN = (
 _HAS_SPARE_SLOT = f"task.key_limit > 1 AND task.number = ({next_blocked('0')}) AND ({SPARE_SLOTS}) >= 0"
 
 _BLOCKED = (
-    "SELECT number, namespace, server, name, key, key_limit, key_holder, not_before, after_ids, "
+    "SELECT number, namespace, server, name, key, key_limit, key_holder, not_before, after_ids, run_when, "
     "ROW_NUMBER() OVER (PARTITION BY key ORDER BY number) AS position FROM palm_tasks "
     "WHERE namespace = ? AND server = ? AND state = 'scheduled' AND due_at IS NULL"
 )
@@ -38,8 +39,8 @@ def startable_tasks(dialect: Dialect) -> str:
     listed = is_unfinished.format("parent.namespace = task.namespace AND parent.id = listed.value")
     recorded = is_unfinished.format("parent.number = edge.parent")
     return (
-        f"FROM ({_BLOCKED}) AS task WHERE COALESCE(task.not_before, 0) <= ? "
+        f"FROM ({_BLOCKED}) AS task WHERE COALESCE(task.not_before, 0) <= ? AND task.run_when IS NULL "
         f"AND CASE WHEN task.key IS NULL OR (task.position = 1 AND ({_HAS_TURN} OR {_HAS_SPARE_SLOT})) "
-        f"THEN NOT EXISTS (SELECT 1 FROM {listed_parents(dialect)} WHERE {listed}) AND NOT EXISTS "
+        f"THEN NOT EXISTS (SELECT 1 FROM {listed_ids(dialect, 'task.after_ids')} WHERE {listed}) AND NOT EXISTS "
         f"(SELECT 1 FROM palm_task_dependencies AS edge WHERE edge.task = task.number AND {recorded}) END"
     )

@@ -8,7 +8,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from contextlib import AbstractContextManager, suppress
-from typing import Any, Collection, NamedTuple, Sequence
+from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 import msgspec
 
@@ -25,7 +25,7 @@ from palm.errors import (
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, confirmed_reads, journal_timeout
 from palm.runtime.client.running_jobs import duration_text
-from palm.tasks import blocking
+from palm.tasks import blocking, conditions
 from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO
 from palm.tasks.notices import CANCELLED, work_channel
@@ -48,7 +48,7 @@ from palm.tasks.roster import HEARTBEAT_TIMEOUT_S
 from palm.tasks.startable import startable_tasks
 from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, is_deleted, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
-from palm.wire.metadata import decode_progress
+from palm.wire.metadata import decode_metadata, decode_progress
 
 DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
@@ -92,6 +92,7 @@ class _InfoRow(NamedTuple):
     name: str
     key_limit: int | None
     progress: bytes | None
+    uncommitted_progress: bytes | None
 
 
 _INFO = ", ".join(_InfoRow._fields)
@@ -117,6 +118,14 @@ class StoredTask(NamedTuple):
     results: list[bytes]
     form: StringForm
     dispatcher: str | None
+
+
+class StoredRequest(NamedTuple):
+    """The arguments with which a task was enqueued."""
+
+    route: Route
+    payload: bytes
+    headers: Mapping[str, str]
 
 
 class Backlog(NamedTuple):
@@ -203,6 +212,8 @@ class TaskTable:
             added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
             if added and (missing := blocking.missing_parent(tx, min(added))) is not None:
                 raise self._no_such_task(missing)
+            if request.when != "done":
+                conditions.record_parents(tx, added)
             blocking.advance(tx, added)
         self._settle(added)
         return ids
@@ -220,10 +231,9 @@ class TaskTable:
     def route(self, id: str) -> Route:
         return parse_queue(self._look_up(id, "queue")[0]).route
 
-    def request(self, id: str) -> tuple[Route, bytes]:
-        """Return a task's route and payload."""
-        queue, payload = self._look_up(id, "queue, payload")
-        return parse_queue(queue).route, bytes(payload)
+    def request(self, id: str) -> StoredRequest:
+        queue, payload, metadata = self._look_up(id, "queue, payload, metadata")
+        return StoredRequest(parse_queue(queue).route, bytes(payload), decode_metadata(metadata).headers)
 
     def _read(self, id: str, columns: str) -> Row:
         """Return a task's columns. If its time to start has passed, fail it first, because there may be no dispatcher
@@ -586,10 +596,12 @@ class TaskTable:
 
     def _why_held(self, info: TaskInfo) -> str:
         with self.journal.transaction(read_only=True) as tx:
-            number, queue, key, holder = self._find(tx, info.id, "number, queue, key, holder")
+            number, queue, key, holder, when = self._find(tx, info.id, "number, queue, key, holder, run_when")
             [(count, first)] = tx.execute(
                 "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
             )
+        if when is not None:
+            return "it is waiting for the tasks in its after= to end, and for a dispatcher that supports when="
         if info.is_blocked and (count or key is None):
             return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
         if holder is not None:
@@ -713,7 +725,8 @@ def _placeholders(values: Sequence[object]) -> str:
 def _info(values: Sequence[Any]) -> TaskInfo:
     row = _InfoRow._make(values)
     queue, tries = parse_queue(row.queue), decode_tries(row.history)
-    if row.state == "done":  # the history has only the tries that failed
+    # The history has only the tries that failed. A task with `when` can be done without any.
+    if row.state == "done" and row.started_at is not None:
         tries += (TaskTry(row.finished_at or 0, row.dispatcher, None, row.started_at),)
     will_be_deleted = row.finished_at is not None and row.keep_s < FOREVER_S
     has_users_key = row.key is not None and not row.key.startswith(SCHEDULE_KEY)
@@ -735,5 +748,5 @@ def _info(values: Sequence[Any]) -> TaskInfo:
         is_blocked=bool(row.is_blocked) and row.finished_at is None,
         name=row.name,
         limit=row.key_limit,
-        progress=decode_progress(row.progress),
+        progress=decode_progress(row.uncommitted_progress or row.progress),
     )

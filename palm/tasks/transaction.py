@@ -158,3 +158,9 @@ def task_transaction(journal: Journal, namespace: str) -> Iterator[TaskTransacti
 
 def first_column(rows: Sequence[Row]) -> list[int]:
     return [row[0] for row in rows]
+
+
+def listed_ids(dialect: Dialect, column: str) -> str:
+    """Return the SQL table `listed`, whose `value` is each id in a column that holds a JSON list."""
+    each = f"json_each({column})" if dialect == "sqlite" else f"json_array_elements_text(CAST({column} AS JSON))"
+    return f"{each} AS listed"

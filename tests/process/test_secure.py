@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import json
 import logging
 import os
@@ -20,6 +21,7 @@ from palm import Client
 from palm.client.client import Client as PlainClient
 from palm.core.peers.address import without_key
 from palm.errors import AuthRefused, BadRequest, MessageFailed, PalmError, WaitTimeout
+from palm.gateway.tasks import TaskRoutes
 from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.transport import ZmqTransport
 from palm.runtime.security.secure_mode import security
@@ -198,6 +200,55 @@ def test_gateway_accepts_only_tasks_that_it_could_call(users: Etcd, ledger: Runn
     finally:
         made.end()
         users.etcdctl("del", f"/palm/palm/instances/old/{old['peer']}", user=f"root:{ROOT_PASSWORD}")
+
+
+TASK_ROUTES = {
+    # request: the statuses for the tokens read, call and operator, and for call if `callers=` excludes the gateway
+    "POST /enqueue/{route}": (403, 202, 403, 403),
+    "POST /enqueue/ledger.caller?after={id}": (403, 202, 403, 403),
+    "GET /tasks": (200, 403, 200, 403),
+    "GET /task?id={id}": (200, 403, 200, 403),
+    "POST /tasks/pause?target=other": (403, 403, 200, 403),
+    "POST /tasks/resume": (403, 403, 200, 403),
+    "POST /tasks/cancel?server=other": (403, 403, 200, 403),
+    "GET /tasks/{id}": (403, 200, 200, 403),
+    "GET /tasks/{id}/result": (403, 410, 410, 403),
+    "POST /tasks/{id}/cancel": (403, 200, 200, 403),
+    "POST /tasks/{id}/replay": (403, 202, 202, 403),
+    "DELETE /tasks/{id}": (403, 204, 204, 403),
+    "GET /schedules": (200, 403, 200, 403),
+    "PUT /schedules/new?cron=@daily&route={route}": (403, 200, 403, 403),
+    "PUT /schedules/{id}?cron=@daily&route=ledger.caller": (403, 200, 403, 403),
+    "DELETE /schedules/{id}": (403, 204, 204, 403),
+}
+
+
+def test_every_task_route_against_every_role(users: Etcd, ledger: Running, tmp_path: Path) -> None:
+    made, journal, options = Cluster(tmp_path, users.endpoints[0]), f"sqlite:///{tmp_path}/journal.db", []
+    for role in "read", "call", "operator":
+        (tmp_path / role).write_text(role * 8)
+        options += f"--{role}-token-file", str(tmp_path / role)
+    assert len(TASK_ROUTES) == len(TaskRoutes(None, None, None).routes()) + 2  # two routes also name existing things
+    ids = map(str, itertools.count())
+
+    def status(request: str, role: str, route: str) -> int:
+        client.enqueue(route, id=(id := next(ids))).cancel()
+        client.every("@daily", route, name=id)
+        headers = {"Authorization": f"Bearer {role * 8}"}
+        return http.request(*request.format(id=id, route=route).split(), headers=headers).status_code
+
+    try:
+        url = gateway(made, "--user", "web", "--journal", journal, *options).url
+        with httpx.Client(base_url=url, timeout=60, trust_env=False) as http, Client(journal=journal) as client:
+            assert status("POST /enqueue/{route}", "call", "ledger.caller") == 202  # the gateway now knows the server
+            for request, (read, call, operator, excluded) in TASK_ROUTES.items():
+                found = [status(request, role, "ledger.caller") for role in ("read", "call", "operator")]
+                assert found == [read, call, operator], request
+                found = [status(request, role, "ledger.post") for role in ("read", "call", "operator")]
+                assert found == [read, excluded, 403 if "replay" in request else operator], request
+            assert status("DELETE /tasks/{id}", "call", "unseen.post") == 204
+    finally:
+        made.end()
 
 
 def test_named_caller_needs_write_access_to_its_name(users: Etcd, ledger: Running) -> None:

@@ -35,11 +35,14 @@ class Task:
     unique: str | None = None
     """Set only if the task can absorb others."""
     parents: list[Task] = field(default_factory=list)
+    when: str = "done"
     due_at: float = 0
     start_by: float | None = None
 
     state: str = "scheduled"
     is_blocked: bool = False
+    is_undecided: bool = False
+    """Whether it has a `when`, and its parents have yet to end."""
     is_deleted: bool = False
     has_used_turn: bool = False
     """Whether it has been claimed since it was last unblocked."""
@@ -62,6 +65,7 @@ class Task:
     tries: list[Try] = field(default_factory=list)
     progress: tuple[int, Any] | None = None
     """The stage that has set the value, and the value."""
+    progress_input: tuple[bytes, ...] = ()
 
     @property
     def home(self) -> str:
@@ -82,6 +86,19 @@ class Task:
     @property
     def is_unfinished(self) -> bool:
         return self.finished_at is None
+
+    @property
+    def input(self) -> tuple[bytes, ...]:
+        return self.inputs if self.stage else (self.payload,)
+
+    @property
+    def checkpoint(self) -> Any:
+        """The progress, if the same stage has set it for the same input. Parts do not share one."""
+        if self.progress is None or self.progress[0] != self.stage or len(self.input) > 1:
+            return None
+        if self.stage:
+            reach("a later stage finds its checkpoint" if self.progress_input == self.input else "an input has changed")
+        return self.progress[1] if self.progress_input == self.input else None
 
     @property
     def kept_until(self) -> float:
@@ -188,7 +205,7 @@ class PlainTable:
     def undo_start(self, task: Task) -> None:
         task.state = "ready"
         task.attempts -= 1
-        if not task.attempts and not task.stage:
+        if not task.attempts and not task.stage and task.progress is None:
             task.started_at, task.has_used_turn = None, False
 
     def crash(self, task: Task, *, is_shared: bool) -> None:
@@ -216,8 +233,22 @@ class PlainTable:
     def fail_dependents(self) -> None:
         """One pass is enough, because a task depends only on older ones."""
         for task in self.tasks:
-            if task.is_unfinished and any(parent.public_state == "failed" for parent in task.parents):
+            has_failure = any(parent.public_state == "failed" for parent in task.parents)
+            if task.is_unfinished and task.when == "done" and has_failure:
                 self.finish(task, palm.DependencyFailed)
+            elif task.is_unfinished and task.is_undecided and not any(one.is_unfinished for one in task.parents):
+                self.decide(task, has_failure)
+
+    def decide(self, task: Task, has_failure: bool) -> None:
+        task.is_undecided = False
+        if any(parent.is_deleted for parent in task.parents):
+            reach("a deleted parent decides a condition")
+        if has_failure:
+            reach("a task runs after a failure")
+        elif task.when == "failed":
+            reach("a task is done without running")
+            task.results = ()
+            self.finish(task, None)
 
     def expire(self) -> None:
         self.fail_dependents()
@@ -230,7 +261,8 @@ class PlainTable:
         keys_in_demand = set[str | None]()
         for task in self.tasks:
             if task.is_blocked:
-                has_parents = any(parent.state != "done" for parent in task.parents)
+                needs_success = task.when == "done" and any(parent.state != "done" for parent in task.parents)
+                has_parents = needs_success or task.is_undecided
                 if has_parents or task.key in keys_in_demand or not self._has_turn(task, still_blocked):
                     keys_in_demand |= {task.key} - {None}
                 else:

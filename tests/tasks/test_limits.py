@@ -13,9 +13,16 @@ import palm
 from palm.errors import BadRequest
 from palm.journal.urls import open_journal
 from palm.tasks import blocking
+from palm.tasks.claims import Claims
+from palm.tasks.records import Lane, queue_for
 from palm.tasks.transaction import MAX_SWEEP_TASKS, task_transaction
 from palm.testing import Simulation
 from tests.tasks.steps import SPANS, Steps, now, started
+
+ROWS_READ = (
+    "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE oid = 'palm_tasks'::regclass "
+    "OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'palm_tasks'::regclass)"
+)
 
 
 def most_at_once() -> int:
@@ -70,6 +77,37 @@ def test_backlogs_of_other_tenants_do_not_hold_up_a_task(steps_sim: Simulation, 
     client.enqueue("steps.block", 0, **options).result(timeout=10)
 
 
+@pytest.mark.parametrize(("tenants", "limit"), [(12, 25), pytest.param(150, 3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("options", [{"key": "small", "limit": 3}, pytest.param({}, marks=pytest.mark.long)])
+def test_every_tenant_has_a_turn_in_each_round(tenants: int, limit: int, options: dict) -> None:
+    """Together, the tenants have more ready tasks than a claim could look through."""
+    with Simulation(seed=1) as sim:
+        client, one_round = sim.client(), tenants * limit
+        for tenant in range(tenants):
+            ids = [f"{tenant}/{index}" for index in range(4 * limit)]
+            client.enqueue_many("steps.note", [0] * len(ids), ids=ids, key=tenant, limit=limit)
+        client.enqueue("steps.note", 0, id="small/0", **options)
+        sim.serve(Steps, name="steps")
+        while len(SPANS) < 2 * one_round:
+            sim.run(0.1)
+    assert len({id.partition("/")[0] for id in started()[: 2 * one_round]}) == tenants + 1
+
+
+def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None:
+    with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
+        client.enqueue_many("mail.other", [b""] * 1_000)
+        client.enqueue_many("mail.send", [b""] * 1_000, key="any", limit=3)
+        with journal.transaction() as tx:  # as if each had its own key, and the newest had waited longest
+            tx.execute("UPDATE palm_tasks SET state = 'ready', is_blocked = 0, key = id, due_at = 2000 - number")
+            tx.execute("UPDATE palm_tasks SET due_at = 0 WHERE key_limit IS NULL")
+        claims, lane = Claims("palm", "mail", "me"), Lane(queue_for("mail.send", 0).key)
+        with task_transaction(journal, "palm") as tx:
+            claims.plain_turn_at[lane] = tx.now
+            [(before,)] = tx.execute(ROWS_READ)
+            assert claims.select_next(tx, "number", lane, 0, 2) == [(2_000,), (1_999,)]
+            assert tx.execute(ROWS_READ)[0][0] - before < 20
+
+
 @pytest.mark.parametrize("has_ids", [False, True])
 def test_new_task_does_not_wait_until_another_keys_backlog_has_been_checked(has_ids: bool) -> None:
     with Simulation(seed=1) as sim:
@@ -106,10 +144,6 @@ def test_invalid_limit_is_refused(steps_sim: Simulation, options: dict, complain
 
 @pytest.mark.parametrize("is_analyzed", [False, True])
 def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str, is_analyzed: bool) -> None:
-    read = (
-        "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE oid = 'palm_tasks'::regclass "
-        "OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'palm_tasks'::regclass)"
-    )
     with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
         client.enqueue("mail.send", key="small", limit=3)
         for _ in range(12):  # PostgreSQL may keep the plans that it makes for this small table
@@ -119,8 +153,8 @@ def test_unblocking_reads_no_other_rows_of_a_backlog(postgres_url: str, is_analy
             with psycopg.connect(postgres_url, autocommit=True) as admin:
                 admin.execute("ANALYZE palm_tasks")
         with task_transaction(journal, "palm") as tx:
-            [(before,)] = tx.execute(read)
+            [(before,)] = tx.execute(ROWS_READ)
             blocking.advance(tx, [1, 2])
             blocking._follow_up(tx, [1, 2])
-            assert tx.execute(read)[0][0] - before < 200
+            assert tx.execute(ROWS_READ)[0][0] - before < 200
         assert sum(not info.is_blocked for info in client.tasks(limit=5_000)) == 4

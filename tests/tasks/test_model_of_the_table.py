@@ -21,14 +21,14 @@ import pytest
 
 import palm
 from palm.core.message import StoredRetry
-from palm.errors import BadRequest
+from palm.errors import SNOOZED, BadRequest
 from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
 from palm.tasks import blocking, timers
 from palm.tasks.notices import work_channel
 from palm.tasks.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
-from palm.tasks.progress import FENCE, ProgressReports
+from palm.tasks.progress import ProgressReports
 from palm.tasks.records import SCHEDULE_KEY, Lane, queue_for
 from palm.tasks.requests import KEEP_S, NewTask, request_for
 from palm.tasks.schedules import Schedules
@@ -56,16 +56,25 @@ OPTIONS = {
     "limit": [1, 2, 3, 3],
     "unique": ["u", "u", "v"],
     "after": [1, 1, 2],
+    "when": ["failed", "failed", "ended"],
     "priority": [5],
     "keep": [0, 4, 12, 40, None],
     "headers": [{"owner": "ann"}],
 }
 ENDINGS = ["return", "return once", "split", "nothing", "raise", "time out", "retry", "wait", "crash", "undo"]
+ENDINGS += ["snooze"]
 USUAL_STEPS = ["enqueue", "end_claims"] * 2 + ["claim"] * 3 + ["wait", "replay", "release_suspects", "follow_new_task"]
 OPTIONAL_STEPS = [
     *("cancel", "cancel_all", "delete", "replay_failed", "pause_or_resume", "set_schedule", "set_progress"),
-    *("enqueue_for_one_key", "enqueue_dependents", "run_batch"),
-    *("overtake_claim", "end_stale_claim", "replace_dispatcher", "crash_repeatedly", "recall_and_move"),
+    *("enqueue_for_one_key", "enqueue_dependents", "run_batch", "replay_after_checkpoint"),
+    *(
+        "end_parents_of_condition",
+        "overtake_claim",
+        "end_stale_claim",
+        "replace_dispatcher",
+        "crash_repeatedly",
+        "recall_and_move",
+    ),
 ]
 TICK_S = 1 / 64
 """Times are multiples of this, so that they are exact, and can fall on a deadline."""
@@ -137,6 +146,8 @@ class Namespace:
                 "enqueue_for_one_key": unfinished < 6,
                 "enqueue_dependents": 0 < unfinished < 7,
                 "run_batch": unfinished < 6,
+                "end_parents_of_condition": unfinished < 6,
+                "replay_after_checkpoint": unfinished < 6,
                 "claim": states["ready"],
                 "crash_repeatedly": states["ready"],
                 "follow_new_task": unfinished < 9,
@@ -174,16 +185,36 @@ class Namespace:
     def enqueue_dependents(self) -> None:
         for parents in 1, 2:
             self.check()
-            self.enqueue(after=parents)
+            self.enqueue(after=parents, when=self.rng.choice(["done", *OPTIONS["when"]]))
 
-    def enqueue(self, **given: object) -> None:
+    def end_parents_of_condition(self) -> None:
+        """Finish, cancel, replay and delete the two parents of a task with `when`, in any order."""
+        parents = self.enqueue_plain(ROUTES[0], 2)
+        self.enqueue(parents, when=self.rng.choice(OPTIONS["when"]), unique=None)
+        for parent in self.rng.choices(parents, k=5):
+            self.check()
+            if not self.plain.exists(parent):
+                continue
+            if self.rng.random() < 0.3:
+                self.table.delete(parent.id)
+                self.plain.delete(parent)
+            elif parent.claim:
+                self.end_claims(self.rng.choice(["return", "return", "raise"]), parent)
+            elif parent.state == "ready":
+                self.claim(parent, 2)
+            else:
+                self.replay(parent)
+
+    def enqueue(self, parents: list[Task] | None = None, **given: object) -> None:
         rng, now = self.rng, Clock.now
         options = {name: rng.choice(OPTIONS[name]) for name, rate in self.option_rates.items() if rng.random() < rate}
         options |= given
         if "key" not in options:
             options.pop("limit", None)
         picked = [self.pick("waiting", "running") for _ in range(options.pop("after", 0))]
-        parents = list(dict.fromkeys(filter(None, picked)))
+        parents = parents or list(dict.fromkeys(filter(None, picked)))
+        if not parents:
+            options.pop("when", None)
         route, delay = rng.choice(self.routes), options.get("delay", 0)
         due_at = now + max(0, delay.total_seconds() if isinstance(delay, timedelta) else delay)
         start_by = now + options["expires"] if options.get("expires") is not None else None
@@ -200,6 +231,8 @@ class Namespace:
             task = Task(new.id or returned_id, route, new.payload, now, parents=parents, due_at=due_at)
             self.apply_options(task, options)
             task.start_by, task.is_blocked = start_by, bool(task.key or parents)
+            task.when = options.get("when", "done")
+            task.is_undecided = task.when != "done"
             if start_by is None and not parents:
                 task.unique = options.get("unique")
             assert returned_id in self.add(task, None if parents else options.get("unique"))
@@ -367,12 +400,16 @@ class Namespace:
         stage, stages = claim.lane.stage, len(claim.lane.queue.route)
         last = self.rng.choice([stage, stage, self.rng.randrange(stage, stages)])
         result, is_past_once = b"r%d" % next(self.numbers), last > stage and self.rng.random() < 0.5
-        error = palm.HandlerFailed(kind="ValueError", text="no", instance="raiser")
+        error = palm.HandlerFailed(kind=SNOOZED if ending == "snooze" else "ValueError", text="no", instance="raiser")
         match ending:
             case "return" | "return once" | "split" | "nothing":
                 results = {"split": (result, b"more"), "nothing": ()}.get(ending, (result,))
                 return Finished(claim, results, "", last + 1, ending == "return once")
-            case "retry" | "wait" if not claim.lane.is_split:
+            case "return the same":
+                return Finished(claim, (b"same",), "", stage + 1, False)
+            case "snooze" if claim.lane.is_split:
+                return Unstarted(claim)
+            case "retry" | "wait" | "snooze" if not claim.lane.is_split:
                 tries = claim.failed_tries + (ending == "retry")
                 retry = StoredRetry(tries, self.rng.choice([1, 4]) * 10**9, last, result if last > stage else None)
                 return Failed(claim, error, retry, is_past_once=is_past_once)
@@ -399,8 +436,12 @@ class Namespace:
                 plain.finish(task, type(error))
                 task.replay_from = "nowhere" if is_past_once else task.replay_from
             case Failed(_, error, retry, _, is_past_once):
-                plain.record_try(task, type(error), "raiser")
-                if retry.tries > task.failed_tries:  # otherwise the task only waits for a deploy
+                if error.kind == SNOOZED:
+                    reach("a task snoozes")
+                    task.attempts -= 1
+                else:
+                    plain.record_try(task, type(error), "raiser")
+                if retry.tries > task.failed_tries or error.kind == SNOOZED:  # otherwise it waits for a deploy
                     task.crashes, task.start_by = 0, None
                 task.state, task.due_at, task.failed_tries = "scheduled", plain.now + retry.delay / 1e9, retry.tries
                 task.stage, task.inputs = retry.stage, (retry.payload,) if retry.payload else task.inputs
@@ -433,6 +474,7 @@ class Namespace:
         """Follow a task with several options, which otherwise rarely meet in one."""
         before = len(self.plain.tasks)
         names = self.rng.sample(["delay", "expires", "key", "after", "keep"], self.rng.randint(0, 3))
+        names += ["when"] * self.rng.randint(0, 1)
         if "after" in names:
             self.enqueue(keep=self.rng.choice([0, 4]), expires=None, after=0)
             self.check()
@@ -481,18 +523,35 @@ class Namespace:
                 reach("a dispatcher repeats an outcome during its next claim")
             self.record(dispatcher, [self.generate_outcome(claim, self.rng.choice(ENDINGS))])
 
-    def set_progress(self) -> None:
+    def set_progress(self, claim: Claim | None = None) -> None:
         """Report from any claim. It counts unless the task has been claimed again, or has crashed, since."""
-        claims = self.rng.choice([self.held, self.ended])
+        claims = self.held if claim else self.rng.choice([self.held, self.ended])
         if not claims:
             return
-        claim = self.rng.choice(list(claims)[-3:])
+        claim = claim or self.rng.choice(list(claims)[-3:])
         (dispatcher, task), reports, value = claims[claim], ProgressReports(lambda: None), next(self.numbers)
-        reports.add(FENCE.pack(claim.number, claim.claimed_at, claim.crashes), claim.lane.stage, b"%d" % value)
+        fence = decode_metadata(claim.message_metadata(is_local=True)).fence
+        reports.add(fence, claim.lane.stage, b"%d" % value)
         with dispatcher.transaction() as tx:
             reports.store(tx, None)
         if task.started_at == claim.claimed_at and task.crashes <= claim.crashes:
-            task.progress = claim.lane.stage, value
+            task.progress, task.progress_input = (claim.lane.stage, value), input_of(claim)
+
+    def replay_after_checkpoint(self) -> None:
+        """Fail a second stage that has a checkpoint, and replay it with the same input or with another."""
+        [task] = self.enqueue_plain(ROUTES[-2], 1)
+        for ending in "return the same", "raise", self.rng.choice(["return the same", "return once"]), "raise":
+            if task.state == "failed":
+                self.replay(task)
+                self.check()
+            if task.state == "ready":
+                self.claim(task, 1)
+            if not task.claim:
+                return
+            if task.stage:
+                self.set_progress(task.claim)
+            self.end_claims(ending, task)
+            self.check()
 
     def replace_dispatcher(self, old: TableDispatcher | None = None) -> None:
         """Let a dispatcher die, or stop with or without a cause, and have a new one take over."""
@@ -705,15 +764,18 @@ class Namespace:
             assert task.state != "done" or tuple(self.table.read(id).results) == task.results
 
 
+def input_of(claim: Claim) -> tuple[bytes, ...]:
+    return tuple(msgspec.msgpack.decode(claim.payload)) if claim.lane.is_split else (claim.payload,)
+
+
 def check_claim(claim: Claim, task: Task) -> None:
-    inputs = task.inputs if task.stage else (task.payload,)
-    assert (tuple(msgspec.msgpack.decode(claim.payload)) if claim.lane.is_split else (claim.payload,)) == inputs
+    assert input_of(claim) == task.input
     assert (claim.failed_tries, claim.crashes) == (task.failed_tries, task.crashes)
     assert not claim.was_claimed_whole or (task.crashes and task.tries[-1].error is not palm.FateUnknown)
     assert (claim.key, claim.limit, claim.enqueued_at) == (task.key, task.limit, task.enqueued_at)
     assert claim.start_by == (None if task.crashes else task.start_by)
-    assert (claim.progress and (claim.progress_stage, json.loads(claim.progress))) == task.progress
-    metadata = decode_metadata(claim.message_metadata())
+    metadata = decode_metadata(claim.message_metadata(is_local=True))
+    assert json.loads(metadata.progress or "null") == task.checkpoint
     assert (metadata.id, metadata.headers) == (task.id, task.headers)
 
 
@@ -728,7 +790,8 @@ def fields_of(info: palm.TaskInfo) -> dict:
 def expected_fields(task: Task) -> dict:
     same = ["id", "priority", "limit", "attempts", "error", "is_blocked"]
     same += ["enqueued_at", "start_by", "started_at", "finished_at"]
-    last_try = [Try(task.finished_at, task.dispatcher, None, task.started_at)] if task.state == "done" else []
+    has_succeeded = task.state == "done" and task.started_at
+    last_try = [Try(task.finished_at, task.dispatcher, None, task.started_at)] if has_succeeded else []
     return {name: getattr(task, name) for name in same} | {
         "state": task.public_state,
         "route": " -> ".join(task.route),
@@ -777,6 +840,12 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a suspect waits for another",
     "a schedule skips a firing",
     "a lane is moved",
+    "a task runs after a failure",
+    "a task is done without running",
+    "a deleted parent decides a condition",
+    "a task snoozes",
+    "a later stage finds its checkpoint",
+    "an input has changed",
 )
 @pytest.mark.usefixtures("own_clock")
 def test_table_is_a_plain_list() -> None:

@@ -51,6 +51,18 @@ class Export(palm.RegisteredServer):
     def report(self, kind: str) -> None:
         self.message.set_progress({"large": "x" * 4_096, "object": object()}[kind])
 
+    def find_rows(self, counts: list[int]) -> int:
+        """Return the first count in the first run, and the second in a replay."""
+        self.runs = getattr(self, "runs", 0) + 1
+        return counts[self.runs - 1]
+
+    def fail_at_first(self, count: int) -> int:
+        checkpoint = self.message.progress
+        self.message.set_progress(3)
+        if self.runs == 1:
+            raise ConnectionError
+        return checkpoint or 0
+
     def twice(self, value: int):
         yield from (b"1", b"2")
 
@@ -98,6 +110,14 @@ def test_each_task_of_a_batch_has_its_own_progress(sim) -> None:
 def test_later_stage_does_not_take_an_earlier_ones_progress_for_its_checkpoint(sim) -> None:
     task = sim.client().enqueue(["export.busy", "export.peek"], 3)
     assert task.result(returns=str) == "None" and task.info().progress == "peeked"
+
+
+@pytest.mark.parametrize(("counts", "checkpoint"), [([5, 5], 3), ([5, 6], 0)])
+def test_replay_keeps_a_checkpoint_only_for_the_same_input(sim, counts: list[int], checkpoint: int) -> None:
+    task = sim.client().enqueue(["export.find_rows", "export.fail_at_first"], counts)
+    pytest.raises(palm.HandlerFailed, task.result)
+    task.replay()
+    assert task.result(returns=int) == checkpoint
 
 
 def test_stage_that_is_sent_as_a_message_reports_progress(sim) -> None:

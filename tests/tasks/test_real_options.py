@@ -173,7 +173,7 @@ def test_storing_results_reads_only_their_own_rows(postgres_url: str) -> None:
         client.enqueue_many("mail.send", [b""] * 20_000)
         with task_transaction(opened, "palm") as tx:
             tx.execute("ANALYZE palm_tasks")
-            claimed, _ = claims.claim(tx, lane, 0, 1_000, 1_000, "TRUE")
+            claimed, _ = claims.claim(tx, lane, 0, 1_000)
             [(before,)] = tx.execute(read)
             claims.record(tx, [Finished(claim, [b""], "-", 1, False) for claim in claimed], str)
             assert tx.execute(read)[0][0] - before < 10_000 and len(claims.held(tx)) == 0

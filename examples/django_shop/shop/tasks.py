@@ -1,9 +1,11 @@
-"""The tasks: a charge with retries and a time limit, a receipt that waits for it, and a nightly clean-up."""
+"""The tasks: a charge with retries and a time limit, a receipt, a long report and a nightly clean-up."""
+
+import time
 
 from django.core.mail import send_mail
 from django.core.management import call_command
 
-from palm.django import task
+from palm.django import get_progress, set_progress, task
 from shop.models import Order
 
 
@@ -21,6 +23,15 @@ def send_receipt(order_id: int) -> str:
     order = Order.objects.get(id=order_id)
     send_mail("Your receipt", f"Thank you for buying {order.item}.", "shop@example.com", [order.address])
     return f"sent to {order.address}"
+
+
+@task(timeout=600)  # a task with a timeout stops when it is cancelled
+def write_report(pages: int) -> None:
+    """Stands in for slow work. After a crash, it continues from its last page."""
+    progress = get_progress() or {"done": 0}
+    for page in range(progress["done"], pages):
+        time.sleep(0.2)
+        set_progress({"done": page + 1, "total": pages})
 
 
 @task

@@ -32,5 +32,11 @@ def test_admin_lists_the_tasks_of_an_order(client, admin_client):
     assert "shop.tasks.charge" in admin_client.get("/admin/palm/task/?state=waiting").text
 
 
+def test_report_has_a_progress_bar_and_can_be_cancelled(client):
+    url = client.post("/reports").url
+    assert '<progress value="0"' in client.get(url).text
+    assert "Failed" in client.post(url, follow=True).text
+
+
 def test_schedule_is_valid():
     call_command("check")

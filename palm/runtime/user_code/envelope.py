@@ -18,6 +18,7 @@ from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Header, Status
 from palm.errors import BadRequest
 from palm.payloads.json_codec import encode_json
+from palm.ports.child import UNCOMMITTED_END
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.wire.metadata import MAX_PROGRESS_BYTES, decode_progress, metadata_of
 from palm.wire.source_record import Record, decode_record
@@ -396,12 +397,9 @@ class Envelope:
         """The last value of `set_progress`, decoded from JSON, or None if there is none.
 
         A later try of a background task starts with the last value that its stage has stored, so it can serve as a
-        checkpoint.
+        checkpoint. If a replay has changed the stage's input, it starts with None.
         """
-        if self._work.progress and self._index in self._work.progress:
-            return decode_progress(self._work.progress[self._index])
-        metadata = metadata_of(self._work.batch, self._index)
-        return decode_progress(metadata.progress) if metadata.progress_stage == self.stage else None
+        return decode_progress(self._checkpoint())
 
     def set_progress(self, value: Any) -> None:
         """Report a background task's progress, which `Task.info` shows within about two seconds.
@@ -416,21 +414,42 @@ class Envelope:
             palm.errors.BadRequest: The value is too large.
             TypeError: The value cannot be encoded as JSON.
         """
-        work = self._work
-        metadata = metadata_of(work.batch, self._index)
-        if not metadata.fence:
+        work, encoded = self._work, self._encode_progress(value)
+        if encoded is None:
             return
+        if work.progress is None:
+            work.progress = {}
+        work.progress[self._index] = encoded
+        self._report_progress(encoded)
+
+    def _show_progress(self, value: Any) -> bytes | None:
+        """Report progress that a transaction may yet roll back, and keep the checkpoint. Returns the value's JSON."""
+        encoded = self._encode_progress(value)
+        if encoded is not None:
+            self._report_progress(encoded + UNCOMMITTED_END + self._checkpoint())
+        return encoded
+
+    def _checkpoint(self) -> bytes:
+        if self._work.progress and self._index in self._work.progress:
+            return self._work.progress[self._index]
+        metadata = metadata_of(self._work.batch, self._index)
+        return metadata.progress if metadata.progress_stage == self.stage else b""
+
+    def _encode_progress(self, value: Any) -> bytes | None:
+        """Return the value's JSON, or None if the message is not a task."""
+        if not metadata_of(self._work.batch, self._index).fence:
+            return None
         encoded = encode_json(value)
         if len(encoded) > MAX_PROGRESS_BYTES:
             raise BadRequest(
                 f"the progress has {len(encoded):,} bytes of JSON, but the limit is {MAX_PROGRESS_BYTES:,}: "
                 "save large state elsewhere, and report where it is"
             )
-        if work.progress is None:
-            work.progress = {}
-        work.progress[self._index] = encoded
-        if work.invocation is not None:
-            work.invocation.report_progress(metadata.fence, work.batch.header.stage + metadata.first_stage, encoded)
+        return encoded
+
+    def _report_progress(self, report: bytes) -> None:
+        if self._work.invocation is not None:
+            self._work.invocation.report_progress(metadata_of(self._work.batch, self._index).fence, self.stage, report)
 
     @property
     def session(self) -> str:

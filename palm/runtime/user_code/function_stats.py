@@ -8,7 +8,7 @@ from typing import Sequence
 
 from palm.core.message import STOPPED, Failure, FunctionCounts, Payload, Status
 from palm.core.text.printable import one_line
-from palm.errors import format_exception_line, location_in
+from palm.errors import SNOOZED, format_exception_line, location_in
 from palm.runtime.user_code.quantiles import Quantiles
 
 MS = 1_000_000
@@ -91,8 +91,8 @@ class FunctionStats:
             count -= statuses.count(Status.CANCELLED) + retried
             self.total_latency_ns += latency_ns * retried
             # A cancelled at-most-once message has the status UNKNOWN_FATE too, but no `Failure`.
-            if errors := [one for one in failures if isinstance(one, Failure) and one.kind != STOPPED]:
-                self.failed += len(errors) - stored
+            if errors := [one for one in failures if isinstance(one, Failure) and one.kind not in (STOPPED, SNOOZED)]:
+                self.failed += sum(error.retry is None for error in errors)
                 self._error = errors[0], now
         if count:
             self.count += count

@@ -10,6 +10,8 @@ import time
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 
 import jobs
 import psutil
@@ -22,6 +24,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 import palm
+import palm.django
 from palm.django.journal import DjangoJournal
 from palm.django.tasks_api import InvalidTask, exceptions
 
@@ -341,6 +344,51 @@ def test_progress_is_shown_while_a_task_runs_and_is_its_checkpoint(worker, clien
     assert client.task(result.id).info().limit == 2
     (tmp_path / "go").touch()
     assert finished(result).return_value == {"rows": 20_000}
+
+
+def generate_steps(rng, depth):
+    def generate_step():
+        is_write = not depth or rng.random() < 0.5
+        return "write" if is_write else [rng.choice(["commit", "roll back"]), *generate_steps(rng, depth - 1)]
+
+    return [generate_step() for _ in range(rng.randint(1, 3))]
+
+
+def test_checkpoint_is_the_last_value_that_was_not_rolled_back(worker):
+    for result in [jobs.write_in_blocks.enqueue(generate_steps(Random(seed), 3)) for seed in range(12)]:
+        assert finished(result).status == "SUCCESSFUL", (result.args, result.errors[-1].traceback)
+        assert [error.exception_class for error in result.errors] == [palm.Retry], result.errors[0].traceback
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="the task's transaction holds the only write lock")
+def test_view_sees_progress_before_its_transaction_commits(worker, tmp_path):
+    result = jobs.report_in_a_transaction.enqueue(str(tmp_path / "go"))
+    until(lambda: palm.django.get_progress(result) == 1_000)
+    (tmp_path / "go").touch()
+    assert finished(result).return_value == 1 and palm.django.get_progress(result.id) == 1_000
+
+
+def test_snooze_is_no_attempt(worker):
+    result = finished(jobs.snooze.enqueue(3))
+    assert (result.return_value, result.attempts, result.errors) == (1, 1, [])
+
+
+def test_task_runs_after_a_cancellation_or_is_skipped(worker):
+    with transaction.atomic():
+        good, bad = jobs.echo.enqueue(), jobs.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+        skipped, refund = (jobs.snooze.using(after=[parent], when="failed").enqueue(0) for parent in (good, bad))
+    assert (finished(skipped).status, skipped.return_value, skipped.attempts) == ("SUCCESSFUL", None, 0)
+    assert palm.django.cancel(bad.id) and finished(refund).return_value == 1
+
+
+def test_cancellation_in_a_transaction_waits_for_the_commit(worker, monkeypatch):
+    result = jobs.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+    monkeypatch.setattr("palm.django.control.isolation", SimpleNamespace(is_testing=lambda: False))
+    for is_rolled_back in True, False:
+        with transaction.atomic():
+            assert palm.django.cancel(result) and not (result.refresh() or result.is_finished)
+            transaction.set_rollback(is_rolled_back)
+    assert finished(result).errors[0].exception_class is palm.JobCancelled
 
 
 def test_task_that_the_worker_does_not_have_yet_waits(worker, client, monkeypatch):

@@ -1,6 +1,7 @@
 """The tasks of the test project."""
 
 import ctypes
+import itertools
 import logging
 import os
 import signal
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from os import kill
 from pathlib import Path
 
+from django.contrib.auth.models import Group
 from django.core.cache import cache
 from django.db import connection, transaction
 from django.dispatch import receiver
@@ -137,6 +139,54 @@ def export(rows, path=None):
     if checkpoint is None:
         raise palm.Retry()
     return checkpoint
+
+
+@palm.django.task(retries=1, backoff=0.01, takes_context=True)
+def write_in_blocks(context, steps):
+    """Write rows in nested `atomic` blocks, and fail in one. The checkpoint must always be the last row that exists.
+
+    A step is "write", or a list of steps that begins with "commit" or "roll back".
+    """
+    rows, numbers = Group.objects.filter(name__startswith=context.task_result.id).order_by("id"), itertools.count()
+
+    def check():
+        assert palm.django.get_progress() == (rows.last() and rows.last().name)
+
+    def run(step):
+        if step == "write":
+            palm.django.set_progress(Group.objects.create(name=f"{context.task_result.id} {next(numbers)}").name)
+        else:
+            with transaction.atomic():
+                for inner in step[1:]:
+                    run(inner)
+                transaction.set_rollback(step[0] == "roll back")
+        check()
+
+    check()
+    if context.attempt == 1:
+        for step in steps:
+            run(step)
+        with transaction.atomic():
+            run("write")
+            raise palm.Retry()
+
+
+@task
+def report_in_a_transaction(path):
+    with transaction.atomic():
+        for row in range(1_000):
+            palm.django.set_progress(row + 1)
+        callbacks = len(connection.run_on_commit)
+        wait_for(path)
+    return callbacks
+
+
+@task(takes_context=True)
+def snooze(context, times):
+    if (palm.django.get_progress() or 0) < times:
+        palm.django.set_progress((palm.django.get_progress() or 0) + 1)
+        raise palm.Snooze(0.01)
+    return context.attempt
 
 
 @task

@@ -341,6 +341,16 @@ def test_progress_does_nothing_outside_a_task():
     assert palm.django.set_progress(object()) is None and palm.django.get_progress() is None
 
 
+def test_view_reads_and_cancels_only_the_projects_tasks(settings):
+    result = jobs.echo.enqueue()
+    assert palm.django.get_progress(result) is None and palm.django.cancel(result) and not palm.django.cancel(result.id)
+    [other] = table().add(request_for("mail.send"), [NewTask("", "-", b"")])
+    for function, id in product([palm.django.get_progress, palm.django.cancel], [other, "missing", "\0", ""]):
+        pytest.raises(exceptions.TaskResultDoesNotExist, function, id)
+    settings.TASKS = {"default": {"BACKEND": f"{base.__package__}.backends.immediate.ImmediateBackend"}}
+    assert palm.django.get_progress(result) is None and palm.django.cancel(result) is False
+
+
 def test_admin_explains_what_it_cannot_do_and_hides_other_servers(admin_client):
     [other] = table().add(request_for("mail.send"), [NewTask("", "-", b"")])
     for id in other, "missing", "%00":

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from palm.core.backoff import Backoff
 from palm.core.effect import Invoke
-from palm.core.message import Failure, Retry, StoredRetry, TaskKind
+from palm.core.message import Failure, Retry
 from palm.ports.host import Host
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.function_stats import FunctionStats
+from palm.runtime.user_code.results.stored_retries import stored_retry
 from palm.runtime.user_code.runner import Raised
-from palm.wire.metadata import decode_metadata
-
-MAX_STORED_INPUT_BYTES = 1 << 20
-"""The largest input of a task's later stage that travels back to the dispatcher with a failure."""
 
 
 class Retries:
@@ -44,23 +41,8 @@ class Retries:
             text = f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more"
             return _with_tries(failure, tries, text)
         self._stats.record_retry(failure, now, now + delay, tries)
-        stored = _stored_retry(tries, delay, effect, index)
+        stored = stored_retry(tries, delay, effect, index)
         return Retry(tries, max(1_000, delay)) if stored is None else failure._replace(retry=stored)
-
-
-def _stored_retry(tries: int, delay: int, effect: Invoke, index: int) -> StoredRetry | None:
-    """Return the retry for the journal, or None unless the message is a task that can be resumed at this stage."""
-    header = effect.batch.header
-    if header.is_claimed_task:  # the journal has the input of every stage that a dispatcher runs itself
-        return StoredRetry(tries, delay, header.stage, None)
-    if header.stage >= decode_metadata(header.metadata).stored_stages or header.parts or header.task != TaskKind.RUN:
-        return None
-    if header.stage == 0:
-        return StoredRetry(tries, delay, 0, None)
-    payload = effect.batch.payloads[index]
-    if isinstance(payload, bytes) and len(payload) <= MAX_STORED_INPUT_BYTES:
-        return StoredRetry(tries, delay, header.stage, payload)
-    return None
 
 
 def _with_tries(failure: Failure, tries: int, text: str) -> Failure:

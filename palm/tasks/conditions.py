@@ -1,0 +1,101 @@
+"""The SQL behind `when="failed"` and `when="ended"`: it decides whether a task runs, once its parents have ended.
+
+Such a task is *undecided* for as long as it has `run_when`, and a trigger keeps every release from unblocking it until
+then. Its parents are listed in `when_ids`, and later in `palm_task_parents`, which only keeps them readable. They are
+never in `after_ids` or `palm_task_dependencies`, through which `blocking` and earlier releases would fail the task.
+
+An undecided task *awaits* one parent, the newest that is unfinished, and marks it with `is_watched`. Whoever ends that
+parent then calls `decide` again. Earlier releases do not, so dispatchers also go through all undecided tasks.
+"""
+
+from __future__ import annotations
+
+from typing import Collection
+
+from palm.tasks.states import FINAL_STATES
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids
+
+IS_UNDECIDED = "run_when IS NOT NULL AND finished_at IS NULL"
+
+_PARENT_NUMBER = (
+    "(SELECT number FROM palm_tasks WHERE namespace = task.namespace AND id = listed.value "
+    "AND (number < task.number OR state = 'done'))"
+)
+"""The row of the id `listed.value`. A later task with that id counts only if it is done, which rules out a cycle."""
+
+_PARENTS = "FROM palm_task_parents AS edge WHERE edge.task = task.number"
+_PARENT_STATE = "(SELECT state FROM palm_tasks WHERE number = edge.parent)"
+_AWAITED = f"(SELECT parent {_PARENTS} AND {_PARENT_STATE} NOT IN {FINAL_STATES} ORDER BY parent DESC LIMIT 1)"
+_MUST_RUN = f"run_when = 'ended' OR EXISTS (SELECT 1 {_PARENTS} AND {_PARENT_STATE} IN ('failed', 'cancelled'))"
+
+_LOOK = (
+    f"SELECT number, when_ids IS NOT NULL, {_AWAITED}, (SELECT is_watched FROM palm_tasks WHERE number = {_AWAITED}), "
+    f"CASE WHEN {_AWAITED} IS NULL THEN {_MUST_RUN} END FROM palm_tasks AS task WHERE number {{numbers}}"
+)
+
+
+def decide(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
+    """Take these undecided tasks one step further. Returns those that it has given `needs_check = 1`.
+
+    A task whose parent is watched needs no change, and is not locked. That could hide it from whoever ends the parent.
+    """
+    new, to_run, to_skip = list[int](), list[int](), list[int]()
+    unwatched: dict[int, int] = {}
+    for number, is_new, awaited, is_watched, must_run in tx.for_tasks(_LOOK, numbers):
+        if is_new:
+            new.append(number)
+        elif awaited is None and must_run:
+            to_run.append(number)
+        elif awaited is None:
+            to_skip.append(number)
+        elif not is_watched:
+            unwatched[number] = awaited
+    _update(tx, "is_watched = 1", set(unwatched.values()), where="finished_at IS NULL")
+    done = "state = 'done', finished_at = ?, due_at = ? + keep_s, result_count = 0"
+    skipped = _update(tx, f"{done}, run_when = NULL, needs_check = 1", to_skip, tx.now, tx.now)
+    if skipped:
+        tx.notify_finished(skipped)
+    released = _update(tx, "run_when = NULL, needs_check = 1", to_run)
+    # A parent may end before this transaction commits, and without seeing its changes, so look once more.
+    to_check = _update(tx, "needs_check = 1", [*new, *unwatched])
+    record_parents(tx, set(new).intersection(to_check))
+    return [*skipped, *released, *to_check]
+
+
+def decide_some(tx: TaskTransaction, first: int) -> int:
+    """Call `decide` for a batch of the tasks from row number `first` on. Returns the next call's `first`."""
+    sql = (
+        f"SELECT number FROM palm_tasks WHERE namespace = ? AND number >= ? AND {IS_UNDECIDED} ORDER BY number LIMIT ?"
+    )
+    numbers = first_column(tx.execute(sql, [tx.namespace, first, MAX_SWEEP_TASKS]))
+    decide(tx, numbers)
+    return numbers[-1] + 1 if len(numbers) == MAX_SWEEP_TASKS else 0
+
+
+def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
+    """Replace the `when_ids` of tasks that the transaction has locked. A missing parent counts as failed."""
+    parents = (
+        f"SELECT task.number AS task, {_PARENT_NUMBER} AS parent FROM palm_tasks AS task, "
+        f"{listed_ids(tx.dialect, 'task.when_ids')} WHERE task.number {{numbers}}"
+    )
+    tx.for_tasks(
+        f"INSERT INTO palm_task_parents (task, parent) SELECT task, COALESCE(parent, 0) FROM ({parents}) AS found "
+        "WHERE TRUE ON CONFLICT DO NOTHING",
+        numbers,
+    )
+    lacks_parent = "EXISTS (SELECT 1 FROM palm_task_parents WHERE task = palm_tasks.number AND parent = 0)"
+    tx.for_tasks(
+        f"UPDATE palm_tasks SET when_ids = NULL, run_when = CASE WHEN {lacks_parent} THEN 'ended' ELSE run_when END "
+        "WHERE when_ids IS NOT NULL AND number {numbers}",
+        numbers,
+    )
+
+
+def _update(
+    tx: TaskTransaction, changes: str, numbers: Collection[int], *values: object, where: str = IS_UNDECIDED
+) -> list[int]:
+    """Change those of the tasks that match and that nobody else has locked, and return them."""
+    sql = f"SELECT number FROM palm_tasks WHERE {where} AND number {{numbers}} {tx.skip_changing}"
+    locked = first_column(tx.for_tasks(sql, numbers))
+    tx.for_tasks(f"UPDATE palm_tasks SET {changes} WHERE number {{numbers}}", locked, *values)
+    return locked

@@ -1,0 +1,90 @@
+"""`Snooze` in every kind of function. `test_model_of_the_table.py` has its rules."""
+
+from __future__ import annotations
+
+import pickle
+from datetime import timedelta
+
+import pytest
+
+import palm
+from palm.errors import BadRequest
+from palm.testing import simulate
+
+
+class Poller(palm.RegisteredServer):
+    def plain(self, snoozes: int) -> int:
+        """Snooze this often, and return the number of the try."""
+        count = self.message.progress or 0
+        if count < snoozes:
+            self.message.set_progress(count + 1)
+            raise palm.Snooze(timedelta(seconds=10))
+        return self.message.tries
+
+    async def waits(self, snoozes: int) -> int:
+        return self.plain(snoozes)
+
+    @palm.function(process=True, timeout=1)
+    def child(self, snoozes: int) -> int:
+        return self.plain(snoozes)
+
+    @palm.function(batch=2)
+    def batch(self, snoozes: list[int]) -> list[int]:
+        return [self.plain(snoozes[0])]
+
+    @palm.function(at_most_once=True)
+    def once(self, snoozes: int) -> int:
+        return self.plain(snoozes)
+
+    @palm.function(retries=1, backoff=1)
+    def retried(self, snoozes: int) -> int:
+        if self.plain(snoozes) == 1:
+            raise ConnectionError
+        return self.plain(2 * snoozes)
+
+    def same(self, value: int) -> int:
+        return value
+
+    def twice(self, value: int):
+        yield from (b"1", b"1")
+
+
+@pytest.fixture
+def sim():
+    with simulate(Poller, name="poller", seed=1) as simulation:
+        yield simulation
+
+
+@pytest.mark.parametrize("route", ["plain", "waits", "child", "batch", "once", "same plain"])
+def test_snooze_needs_no_retries_and_leaves_no_trace(sim, route: str, caplog) -> None:
+    client = sim.client()
+    task = client.enqueue([f"poller.{name}" for name in route.split()], 4, key="k", expires=5)
+    later = client.enqueue("poller.same", 0, key="k")
+    assert task.result(returns=int) == 1 and later.result(returns=int) == 0
+    info = task.info()
+    assert (info.attempts, len(info.tries)) == (1, 1) and 40 < info.finished_at - info.enqueued_at < 43
+    assert later.info().started_at >= info.finished_at and "nooze" not in caplog.text
+
+
+def test_snooze_uses_up_no_retry_and_does_not_lengthen_the_backoff(sim) -> None:
+    task = sim.client().enqueue("poller.retried", 2)
+    assert task.result(returns=int) == 2
+    assert 40 < task.info().finished_at - task.info().enqueued_at < 42 and len(task.info().tries) == 2
+
+
+def test_snooze_outside_a_task_or_after_a_split_is_an_error_that_says_so(sim) -> None:
+    client = sim.client()
+    for function in "plain", "child", "retried":
+        with pytest.raises(palm.HandlerFailed, match="only in a background task"):
+            client.call(f"poller.{function}", 1)
+    with pytest.raises(palm.HandlerFailed, match="not after a split"):
+        client.enqueue(["poller.twice", "poller.plain"], 0).results()
+
+
+@pytest.mark.parametrize("delay", [-1, None, "60", float("nan")])
+def test_invalid_delay_is_refused(delay: object) -> None:
+    pytest.raises(BadRequest, palm.Snooze, delay)
+
+
+def test_snooze_survives_pickling() -> None:
+    assert pickle.loads(pickle.dumps(palm.Snooze(timedelta(minutes=1)))).delay == 60
