@@ -87,6 +87,9 @@ class ReductionSender:
         would_regroup = bool(failures) and any(instance.every for instance in self._instances)
         if errors and (not kept or would_regroup or any(key is None for key, _ in errors)):
             shared.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
+            if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
+                shared.late_error = errors[0][1]
+                return
             shared.flush()
             raise errors[0][1]
         if len(failures) < len(shared.retrying) and self._would_replace(segment.emitted_keys, results):

@@ -251,6 +251,32 @@ def test_older_client_calls_a_map_reduce(released: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES)
+def test_older_client_gets_no_unfinished_pairs(released: str, tmp_path: Path) -> None:
+    server = """if True:
+        import palm
+        class Words(palm.MapReduceServer):
+            def map(self, word: str) -> list[tuple[str, int]]:
+                return [(word, 1)]
+            @palm.function(finish=lambda word, count: count)
+            def add(self, one: int, other: int) -> int:
+                return one + other
+    """
+    program = """if True:
+        import sys, palm
+        with palm.Client(sys.argv[1], timeout=60) as client:
+            outcomes = list(client.map([b"a", b"a"], "words.add", errors="yield"))
+        assert ["upgrade its client" in str(outcome) for outcome in outcomes] == [True, True], outcomes
+    """
+    (tmp_path / "words.py").write_text(server)
+    with cluster() as deployment:
+        deployment.start("run", str(tmp_path / "words.py")).wait_for("serves at")
+        subprocess.run([sys.executable, "-c", program, deployment.endpoint], cwd=Path(released).parent, check=True)
+        with Client(deployment.endpoint) as client:
+            assert list(client.map([b"a", b"a"], "words.add")) == [b"2"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("scripts", ["old", "old new"])
 def test_map_reduce_follows_a_stage_of_an_older_release(released: str, scripts: str) -> None:
     """The first stage gets ordinary frames, and the oldest releases drop the job's request for columns."""

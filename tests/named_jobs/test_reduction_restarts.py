@@ -1,0 +1,23 @@
+"""A reduction with a failed key and a failed message, killed around each of its commits."""
+
+import pytest
+
+from palm import Files, HandlerFailed
+from palm.testing import Simulation, explore
+from tests.named_jobs.test_reductions import BROKEN, Words
+
+
+@explore(faults=["kill"], pairs=False, budget_s=4)
+def test_each_key_is_written_once_wherever_the_client_is_killed(sim: Simulation) -> None:
+    sim.serve(Words, name="words")
+    client, path, lines = sim.client(), sim.folder / "counts.csv", ["a b", "a", "b c"]
+    BROKEN.clear()
+    BROKEN.update({"b", "b c"})
+    with pytest.raises(HandlerFailed):
+        client.run("job", lines, "words.rows", into=Files(path))
+    assert path.read_text().split() == ["word,n", "a,2"]
+    BROKEN.clear()
+    client.named_jobs.retry("job")
+    run = client.run("job", lines, "words.rows", into=Files(path))
+    assert path.read_text().split() == ["word,n", "a,2", "b,1", "b,1", "c,1"]
+    assert tuple(run.ledger) == (3, 3, 0, 0, 0, 0)
