@@ -31,7 +31,7 @@ _MAX_NUMBER_BYTES = {bool: 6, int: 12, float: 25}
 _USUAL_ITERABLES = list, GeneratorType
 _PAIR_CLASSES = tuple, list
 _DICT_ITEMS: Any = type({}.items())
-_DICT_VIEWS: Any = type({}.keys()), type({}.values())
+_DICT_VIEWS: tuple[type, type] = type({}.keys()), type({}.values())
 _JSON = msgspec.json.Encoder()
 _RAW_PAIR = msgspec.json.Decoder(tuple[msgspec.Raw, msgspec.Raw])
 
