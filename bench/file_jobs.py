@@ -79,7 +79,7 @@ class Setup:
         return run
 
     def start_spark(self, warm_up_jobs: int) -> Callable[[], float]:
-        next_job = self._fleet.rounds("bench.file_spark:seconds", **self._job)
+        next_job = self._fleet.rounds("bench.file_spark:seconds", REPOSITORY, **self._job)
 
         def run() -> float:
             self._clear_output()

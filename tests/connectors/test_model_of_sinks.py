@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.connectors.files import writers
+from palm.connectors.files import line_batches, writers
 from palm.connectors.files.locations import Location
 from palm.connectors.sql import stored_keys
 from palm.errors import ResultRejected
@@ -198,7 +198,7 @@ def check_job(rng: Random, journal: Any, new_destination: Callable[[], Destinati
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stored_keys, "MAX_PARAMETERS", rng.choice([2, 512]))
         patch.setattr(tables, "ROWS_PER_STATEMENT", rng.choice([2, 1024]))
-        patch.setattr(writers, "_BATCH_BYTES", rng.choice([50, 1000]))
+        patch.setattr(line_batches, "_BATCH_BYTES", rng.choice([50, 1000]))
         patch.setattr(writers, "_SAMPLE_BATCHES", 1)
         process = Process(journal, patch)
         for job in [Job(rng, process, context, destination) for destination in destinations]:

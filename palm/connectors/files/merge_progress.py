@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import BinaryIO, ContextManager, Sequence
 
-from palm.connectors.files.writers import Opener
+from palm.connectors.files.line_batches import Opener
 from palm.errors import JournalError
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import MERGE_STAGE

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
-from contextlib import suppress
 from itertools import chain, islice
-from typing import Any, BinaryIO, Callable, Container, ContextManager, Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, Container, Iterable, Iterator, Sequence
 
 import msgspec
 
 from palm.connectors.files.csv_writer import CsvWriter, NewColumn, Rows, decode_rows, decoder_for
+from palm.connectors.files.line_batches import Opener as Opener
+from palm.connectors.files.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.parquet import read_parquet
 from palm.connectors.files.read_options import Format
 from palm.errors import ResultRejected
@@ -20,10 +21,6 @@ from palm.payloads.column_types import ColumnType, scalars_in
 from palm.payloads.declared import StringForm
 from palm.payloads.marks import remove_marks
 
-Opener = Callable[[], ContextManager[BinaryIO]]
-
-_BATCH_BYTES = 1 << 17
-"""The size of the lines that are decoded together. Their objects should fit in the processor's cache."""
 _SAMPLE_BATCHES = 8
 """The number of batches from which the schema of a Parquet file is guessed."""
 _FOREIGN_ENCODINGS = {
@@ -136,7 +133,7 @@ def _write_parquet(
             elif may_restart and number >= _SAMPLE_BATCHES:
                 raise NewColumn
             else:
-                yield table_of(schema, _decode_rows(lines, types), types)
+                yield table_of(schema, decode_typed_rows(lines, types), types)
 
     surveyed = islice(typed_batches(parts, types), _SAMPLE_BATCHES if may_restart else None)
     schema = choose_schema(chain(existing_batches(), surveyed), dicts=dicts)
@@ -156,27 +153,3 @@ def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterabl
         except ValueError:
             names |= dict.fromkeys(chain.from_iterable(decode_rows(lines)))
     return list(names)
-
-
-def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
-    """Yield the rows of parts in batches, each with its column types."""
-    for lines in batches_of_lines(parts):
-        yield _decode_rows(lines, types), types
-
-
-def _decode_rows(lines: bytes, types: ColumnType) -> Any:
-    """Like `decode_result`, which looks at each fraction in Python if any number is long or ends in a zero."""
-    array = b"[%b]" % lines.rstrip().replace(b"\n", b",")
-    with suppress(ValueError, RecursionError):
-        rows = msgspec.json.decode(array)
-        if msgspec.json.encode(rows) == array:  # so no digit is lost
-            return rows
-    return decode_result(array, StringForm.OTHER, [types])
-
-
-def batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
-    """Yield the text of parts in pieces that end with a line."""
-    for part in parts:
-        with part() as file:
-            while lines := file.read(_BATCH_BYTES):
-                yield lines + file.readline()
