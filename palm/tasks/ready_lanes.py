@@ -1,8 +1,21 @@
-"""`ReadyLanes`, a dispatcher's record of where its server's ready tasks are."""
+"""`ReadyLanes`, a dispatcher's record of where its server's ready tasks are.
+
+For each lane, it remembers the lowest row number that a ready task can have, and claims search from there. That
+matters while any transaction holds a snapshot, because PostgreSQL then keeps the index entries of all the tasks that
+were claimed since, and a search from the start would read them all.
+
+    state of a lane   recorded in      left when
+    pending           `pending`        a claim finds no more tasks that may start now
+    postponed         `_postponed`     its time has come (`resume`), or a notice or a scan makes it pending
+    empty             only `_first`    a notice or a scan makes it pending
+
+Only a Django worker postpones a lane, because its tasks can wait for a rate limit or for a child process.
+"""
 
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from palm.errors import PalmError
 from palm.tasks.claims import Claims
@@ -16,82 +29,117 @@ LEAVE_RETRIES_S = 10.0
 """For how long an instance on which a function keeps failing leaves a retry to the other instances."""
 
 
-class ReadyLanes:
-    """Remembers for each lane the lowest row number that a ready task can have.
+class _Postponement(NamedTuple):
+    """When to look at a lane again, and from which row number."""
 
-    While any transaction holds a snapshot, PostgreSQL keeps the index entries of all the tasks that were claimed since.
-    Searching from a remembered row number skips those entries.
-    """
+    until: float
+    first: int
+
+
+class ReadyLanes:
+    """Claims a server's tasks lane by lane, and keeps track of the lanes that have more."""
 
     def __init__(self, claims: Claims, django: DjangoTasks | None = None) -> None:
         self.pending: dict[Lane, None] = {}
-        """The lanes that may have ready tasks."""
+        """The lanes that may have ready tasks, as an ordered set."""
         self._claims = claims
         self._django = django
-        self._postponed: dict[Lane, tuple[float, int]] = {}
-        """For each lane whose tasks may not start yet, when to look again and from which row number."""
         self._first: dict[Lane, int] = {}
+        """For each known lane, the lowest row number that a ready task can have."""
+        self._postponed: dict[Lane, _Postponement] = {}
         self._by_tag: dict[str, Lane] = {}
+        """The known lanes, by the short names that notices use."""
+
+    # -- finding lanes ------------------------------------------------------------------------------------------------
 
     def scan(self, tx: TaskTransaction) -> None:
         """Find all lanes that have ready tasks."""
         found = self._claims.ready_lanes(tx)
         self.pending = dict.fromkeys(found)
-        self._first.update(found)
-        self._by_tag.update((lane_tag(*lane), lane) for lane in found)
+        for lane, first in found.items():
+            self._first[lane] = first
+            self._by_tag[lane_tag(*lane)] = lane
 
     def poll(self) -> None:
         """Look again at each known lane, from its remembered row number on."""
         self.pending = dict.fromkeys(self._first)
 
     def on_ready(self, first: int, tag: str) -> bool:
-        """Take note of new ready tasks. Returns False if their lane is unknown."""
-        if (lane := self._by_tag.get(tag)) is not None:
-            self._first[lane] = min(first, self._first[lane]) if lane in self.pending else first
-            self.pending[lane] = None
-        return lane is not None
+        """Take note of new ready tasks, from row number `first` on. Returns False if their lane is unknown."""
+        lane = self._by_tag.get(tag)
+        if lane is None:
+            return False
+        if lane in self.pending:  # it may still have older tasks
+            first = min(first, self._first[lane])
+        self._first[lane] = first
+        self.pending[lane] = None
+        return True
 
     @property
     def resume_at(self) -> float:
         """The time at which the next postponed lane is due."""
-        return min((at for at, _ in self._postponed.values()), default=inf)
+        return min((postponement.until for postponement in self._postponed.values()), default=inf)
 
     def resume(self, now: float) -> None:
         """Make the postponed lanes that are due pending again."""
-        for lane in [lane for lane, (at, _) in self._postponed.items() if at <= now]:
-            self._first[lane] = min(self._first[lane], self._postponed.pop(lane)[1])
-            self.pending[lane] = None
+        for lane, (until, first) in list(self._postponed.items()):
+            if until <= now:
+                del self._postponed[lane]
+                self._first[lane] = min(first, self._first[lane])
+                self.pending[lane] = None
+
+    # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
-        """Claim the lane's first tasks. With `leaves_retries`, skip the retries that have only just become due."""
-        is_in_order = lane not in self._claims.plain_turn_at  # otherwise the claim may pass over lower row numbers
+        """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due."""
+        # While tenants take turns, a claim may pass over lower row numbers, so `_first` must stay where it is.
+        is_in_order = lane not in self._claims.plain_turn_at
         if self._django is not None:
-            claims, first, more_at = self._django.claim(tx, lane, self._first[lane], count)
-            if is_in_order:
-                self._first[lane] = first
-            if more_at > tx.now:
-                del self.pending[lane]
-            if tx.now < more_at < inf:
-                self._postponed[lane] = more_at, min(self._first[lane], self._postponed.get(lane, (0, 2**63))[1])
-            return claims
-        where, values = (
-            ("(failed_tries = 0 OR due_at < ?)", [tx.now - LEAVE_RETRIES_S]) if leaves_retries else ("TRUE", [])
-        )
-        claims, has_more = self._claims.claim(tx, lane, self._first[lane], count, where, *values)
+            return self._claim_django_tasks(self._django, tx, lane, count, is_in_order)
+        first = self._first[lane]
+        if leaves_retries:
+            is_no_fresh_retry = "(failed_tries = 0 OR due_at < ?)"
+            claims, has_more = self._claims.claim(tx, lane, first, count, is_no_fresh_retry, tx.now - LEAVE_RETRIES_S)
+        else:
+            claims, has_more = self._claims.claim(tx, lane, first, count)
         if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
         if not has_more:
             self.pending.pop(lane, None)
         return claims
 
+    def _claim_django_tasks(
+        self, django: DjangoTasks, tx: TaskTransaction, lane: Lane, count: int, is_in_order: bool
+    ) -> list[Claim]:
+        claims, next_first, more_at = django.claim(tx, lane, self._first[lane], count)
+        if is_in_order:
+            self._first[lane] = next_first
+        if more_at > tx.now:
+            del self.pending[lane]
+            if more_at < inf:
+                self._postpone(lane, more_at)
+        return claims
+
+    def _postpone(self, lane: Lane, until: float) -> None:
+        # A notice may move `_first` past the tasks that are waiting, so their position is kept here.
+        first = self._first[lane]
+        if lane in self._postponed:
+            first = min(first, self._postponed[lane].first)
+        self._postponed[lane] = _Postponement(until, first)
+
     def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> list[Claim]:
-        return self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")[0]
+        """Claim only tasks without a key. The lane stays pending for the others."""
+        claims, _ = self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")
+        return claims
 
     def move(self, tx: TaskTransaction, lane: Lane, server: str) -> None:
-        if not self._claims.move(tx, lane, self._first[lane], server):
+        """Pass a batch of the lane's tasks to another server's dispatchers."""
+        has_more = self._claims.move(tx, lane, self._first[lane], server)
+        if not has_more:
             self.pending.pop(lane, None)
 
     def fail_overdue(self, tx: TaskTransaction, lane: Lane, due_before: float, error: PalmError) -> None:
         """Fail the lane's oldest ready tasks if they have been due since `due_before`."""
         rows = self._claims.select_ready(tx, "number, due_at", lane, 0, MAX_SWEEP_TASKS)
-        tx.fail({number: error for number, due_at in rows if (due_at or 0) <= due_before})
+        overdue = [number for number, due_at in rows if (due_at or 0) <= due_before]
+        tx.fail(dict.fromkeys(overdue, error))
