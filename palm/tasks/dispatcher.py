@@ -5,23 +5,15 @@ A stage of a task must not run in two places at once, although a dispatcher can 
 So the journal alone decides who runs it. A *claim* covers one stage, and lasts until the function returns or the claim
 is taken over. Nothing but the journal ever runs a stage again. See docs/internals/journal.md.
 
-    state of a claim   recorded in           left when
-    held               `_held`               its outcome has been committed
-    revoked            `_held`, `_revoked`   the same; a heartbeat found that its task is no longer running here
-    unknown            only the journal      the next heartbeat ends it (`_end_unknown_claims`)
-
 `_run_iteration` does whatever is due, in this order. Each step has its own transactions.
 
-1. The *heartbeat* renews the lease, and compares `_held` with the journal.
+1. The *heartbeat* renews the lease, and compares the `HeldClaims` with the journal.
 2. The *exchange* stores the new outcomes and makes new claims.
 3. The *sweep* searches the whole table for work that no notice has announced.
-4. *Settling* expires late tasks, and unblocks those that wait for a key or for other tasks.
-5. Finished tasks that are past their retention period are deleted.
+4. The `Settler` expires late tasks, unblocks those that wait for a key or for other tasks, and deletes old ones.
 
 Invariants:
 
-- A claim enters or leaves `_held`, and an outcome leaves `_outcomes`, only after the commit. If the commit fails, the
-  outcomes are stored again. That is harmless, because an outcome applies only to a claim that is still current.
 - Any transaction may fail, and may have been committed nevertheless. `_on_error` then makes a heartbeat and a full
   sweep due, which rebuild what the dispatcher knows. Notices only save time, so losing one is harmless too.
 - No function starts after `_lease_until`, and no other dispatcher takes over before it.
@@ -29,8 +21,8 @@ Invariants:
 
 There are three threads. `LocalRunner` lives on the instance's event loop, and `RemoteRunner` on the client's I/O
 thread. The dispatcher's thread reaches them through `submit` and `_call_on_io_thread`, and they answer by appending to
-a deque and setting `_signal`. Times that are compared with the journal's, such as `_due_at`, are Unix times. The others
-are monotonic.
+a deque and setting `_signal`. Times that are compared with the journal's, as in `_due_timer`, are Unix times.
+The others are monotonic.
 """
 
 from __future__ import annotations
@@ -41,7 +33,7 @@ from collections import Counter, deque
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Callable, Collection, Iterator, Mapping, Sequence, TypeVar
+from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
 from palm.errors import PalmError
 from palm.messaging.core import ClientCore
@@ -49,20 +41,25 @@ from palm.ports.journal import journal_timeout
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
-from palm.tasks import blocking, conditions, notices, timers
+from palm.tasks import blocking, notices
 from palm.tasks.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.django_tasks import DjangoTasks
+from palm.tasks.held_claims import HeldClaims
 from palm.tasks.last_chance import LastChance
 from palm.tasks.local_runner import LocalRunner, Offer
-from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, fate_unknown_error
+from palm.tasks.outcomes import Claim, Failed, fate_unknown_error
+from palm.tasks.placement import Placement
 from palm.tasks.progress import ProgressReports
 from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.remote_runner import Plan, RemoteRunner
-from palm.tasks.roster import HEARTBEAT_INTERVAL_S, LEASE_S, Claimable, Member, Roster, can_claim
+from palm.tasks.roster import HEARTBEAT_INTERVAL_S, LEASE_S, Roster
 from palm.tasks.schedules import correct_schedules
+from palm.tasks.settler import Settler
+from palm.tasks.sweep_timer import SweepTimer
 from palm.tasks.table import later_servers
-from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, task_transaction
+from palm.tasks.timers import DueTimer
+from palm.tasks.transaction import TaskTransaction, task_transaction
 from palm.tasks.watchdog import Watchdog
 
 JOURNAL_TIMEOUT_S = 60.0
@@ -76,11 +73,6 @@ task or schedule and has not committed yet.
 
 REMOTE_POLL_S = 0.5
 """How often to look for a dispatcher or an instance that can take tasks which this instance cannot run."""
-
-SNAPSHOT_SWEEP_INTERVAL_S = 30.0
-"""The interval between full sweeps while another transaction holds a snapshot, which makes them slow. Otherwise there
-is one for every heartbeat.
-"""
 
 _AT_ONCE = -inf
 """The due time of work that the next iteration must do."""
@@ -116,8 +108,6 @@ class Dispatcher:
         self._claims = Claims(core.namespace, self._server, self._id)
         project = getattr(instance.functions.get("run"), "_palm_project", None)
         self._django = None if project is None else DjangoTasks(project, instance, self._claims, self._signal.set)
-        self._declared = ""
-        """The schedules that this Django worker declares, and so may fire. See `Declarations.text`."""
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
@@ -125,40 +115,18 @@ class Dispatcher:
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._stop_cause = ""
-        self._held: set[ClaimId] = set()
-        """The claims that were handed to a runner, and whose end is not stored yet."""
-        self._revoked: set[ClaimId] = set()
-        """Those of `_held` whose tasks the journal no longer lists as running here."""
-        self._unconfirmed: deque[int] = deque(maxlen=64)
-        """The serial numbers of the latest claims whose commit has failed, and may have succeeded nevertheless."""
-        self._outcomes: list[Outcome] = []
-        """The outcomes that have yet to be committed."""
-        self._claimable: Claimable = {}
-        self._has_helpers = False
-        """Whether this server has an instance without a dispatcher."""
+        self._held = HeldClaims(self._claims)
+        self._placement = Placement(self._server, self._id, self._roster)
         self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
         """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
         self._lease_until = 0
         """The time on the host's clock (ns) until which functions may start."""
-        self._heartbeat_at = self._sweep_at = _AT_ONCE
-        self._swept_at = -inf
-        """When the whole table was last searched."""
-        self._snapshot: str | None = None
-        """The database's oldest snapshot at the last sweep."""
-        self._due_at = inf
-        """When the next delayed task or schedule is due."""
-        self._due_since = 0.0
-        """The time before which all delayed tasks have been made ready."""
-        self._check_from: int | None = None
-        """The row number from which there may be tasks to settle, or None if there are none."""
-        self._undecided_from = 0
-        """The row number from which the next sweep looks at the tasks with `when`."""
+        self._heartbeat_at = _AT_ONCE
+        self._sweep_timer = SweepTimer()
+        self._due_timer = DueTimer(self._server)
+        self._settler = Settler(self._server, self._transaction)
         self._must_scan = False
-        """Whether there may be ready or delayed tasks that `_lanes` and `_due_at` do not know about."""
-        self._must_expire = False
-        """Whether there may be waiting tasks whose time to start has passed."""
-        self._must_delete = False
-        """Whether there may be finished tasks whose retention period has passed."""
+        """Whether there may be ready or delayed tasks that `_lanes` and `_due_timer` do not know about."""
 
     def start(self) -> None:
         self._watchdog.start()
@@ -209,12 +177,9 @@ class Dispatcher:
         self._roster.forget_silences()
         # The failed transaction may have been committed, and may have consumed notices.
         self._heartbeat_at = _AT_ONCE
-        self._request_full_sweep()
-        self.is_busy = bool(self._held)
+        self._sweep_timer.request_full_sweep()
+        self.is_busy = bool(self._held.ids)
         self._watchdog.on_error(error)
-
-    def _request_full_sweep(self) -> None:
-        self._sweep_at, self._swept_at = _AT_ONCE, -inf
 
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
@@ -228,35 +193,31 @@ class Dispatcher:
         self._read_notices()
         self._lanes.resume(time.time())
         if self._django and self._django.add_schedules():
-            self._declared = self._django.declarations.text
+            self._due_timer.declared = self._django.declarations.text
             self._heartbeat_at = _AT_ONCE  # which stores the declarations
             self._must_scan = True  # which finds their next firing
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
         is_draining = self._is_draining  # read once, because the instance's thread sets it
         to_settle, waits_for_others = self._exchange(is_draining)
-        if time.monotonic() >= self._sweep_at:
+        if time.monotonic() >= self._sweep_timer.due_at:
             self._sweep()
             waits_for_others = True  # the exchange has not seen the lanes that the sweep has found
-        if to_settle or self._must_expire or self._check_from is not None:
-            self._settle(to_settle)
-        if self._must_delete:
-            with self._transaction() as tx:
-                self._must_delete = timers.delete_past_keep(tx, self._server)
+        self._settler.work(to_settle)
         if is_draining:
             # A function that has timed out may never return, so the drain does not wait for it.
-            is_running = len(self._held) > self._local.overdue_count
+            is_running = len(self._held.ids) > self._local.overdue_count
             is_reporting = self._django is not None and self._django.children.is_reporting
             self.is_busy = is_running or is_reporting
         return self._time_to_wait_s(waits_for_others)
 
     def _time_to_wait_s(self, waits_for_others: bool) -> float:
-        if self._notices or self._outcomes:
+        if self._notices or self._held.outcomes:
             return 0
-        if self._must_delete or self._must_expire or self._check_from is not None:
+        if self._settler.has_work:
             return MIN_WAIT_S
         until_write_s = min(self._heartbeat_at, self._progress.due_at) - time.monotonic()
-        until_due_s = min(self._due_at, self._lanes.resume_at) - time.time()
+        until_due_s = min(self._due_timer.due_at, self._lanes.resume_at) - time.time()
         wait_s = min(until_write_s, until_due_s)
         if waits_for_others and self._lanes.pending:
             wait_s = min(wait_s, REMOTE_POLL_S)
@@ -276,13 +237,11 @@ class Dispatcher:
                 if not is_known_lane:
                     self._must_scan = True
             case [notices.DUE, at]:
-                self._due_at = min(self._due_at, float(at))
-                self._due_since = min(self._due_since, float(at))
+                self._due_timer.on_delayed(float(at))
             case [notices.CHECK, first]:
-                if self._check_from is None or int(first) < self._check_from:
-                    self._check_from = int(first)
+                self._settler.on_unchecked(int(first))
             case [notices.CANCELLED]:
-                if self._held:  # the heartbeat finds out whether it was one of these
+                if self._held.ids:  # the heartbeat finds out whether it was one of these
                     self._heartbeat_at = _AT_ONCE
             case _:  # such as the empty notification of release 0.3.0
                 self._must_scan = True
@@ -301,139 +260,90 @@ class Dispatcher:
             self._collect_outcomes()
             lanes = [] if is_draining else [*self._lanes.pending]
             plans = self._plan(lanes)
-            remote = [lane for lane in lanes if self._may_run_elsewhere(lane, plans)]
+            remote = [lane for lane in lanes if self._placement.may_run_elsewhere(lane, plans)]
             to_settle: list[int] = []
-            if self._outcomes or offers or self._has_due_work() or self._can_pass_on(remote, plans):
+            if self._held.outcomes or offers or self._has_due_work() or self._placement.can_pass_on(remote, plans):
                 usable_offers = [] if is_draining else offers
                 to_settle, started = self._commit(usable_offers, remote, plans)
             if not is_draining:
                 if self._lanes.pending.keys() - lanes:
                     self._signal.set()  # to plan the lanes that the transaction has found
                 wanted = self._wanted_here(plans)
-            return to_settle, bool(remote) or self._has_helpers
+            return to_settle, bool(remote) or self._placement.has_helpers
         finally:  # also after an error, to free the slots of the offers
             self._host.submit(partial(self._local.update, offers, started, wanted, self._lease_until))
 
     def _has_due_work(self) -> bool:
-        return self._must_scan or self._due_at <= time.time() or self._progress.due_at <= time.monotonic()
+        return self._must_scan or self._due_timer.due_at <= time.time() or self._progress.due_at <= time.monotonic()
 
     def _wanted_here(self, plans: Mapping[Lane, Plan]) -> dict[Lane, bool]:
         """Return the lanes for which to request slots, and whether the function of each works on another instance."""
         wanted = {}
         for lane in self._lanes.pending:
-            if self._runs_here(lane, plans) and self._last_chance.allows(lane, self._held):
+            if self._placement.runs_here(lane, plans) and self._last_chance.allows(lane, self._held.ids):
                 wanted[lane] = self._roster.works_elsewhere(lane)
         return wanted
 
     def _collect_outcomes(self) -> None:
         for outcome in (*_take_all(self._local.outcomes), *_take_all(self._remote.outcomes)):
-            is_revoked = self._revoked and outcome.claim.claim_id in self._revoked
-            # A function that was told of a cancellation may have returned early, so drop its result. That of an
-            # at-most-once stage is kept, because a replay must not run the stage again.
-            if is_revoked and type(outcome) is Finished and not outcome.is_once:
-                outcome = Released(outcome.claim)
             if self._django:
                 outcome = self._django.without_waits(outcome)
-            self._outcomes.append(outcome)
+            self._held.add_outcome(outcome)
 
     def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
         """Consult the registry about the lanes whose routes begin here, unless this instance can simply run them."""
-        to_plan = []
-        for lane in lanes:
-            begins_here = lane.queue.server == self._server
-            if begins_here and (self._has_helpers or not self._runs_here(lane, {})):
-                to_plan.append(lane)
+        to_plan = [lane for lane in lanes if self._placement.needs_plan(lane)]
         if not to_plan:  # the usual case, which saves two thread switches
             return {}
         return self._call_on_io_thread(partial(self._remote.plan, to_plan))
-
-    def _runs_here(self, lane: Lane, plans: Mapping[Lane, Plan]) -> bool:
-        """Whether `LocalRunner` may run the lane's tasks."""
-        if lane.target.server != self._server or not can_claim(self._claimable, lane):
-            return False
-        if len(lane.queue.route) == 1:
-            return True
-        if lane.queue.server != self._server:  # the route's first server has checked it, before passing the tasks on
-            return True
-        return lane in plans and plans[lane].is_stagewise
-
-    def _may_run_elsewhere(self, lane: Lane, plans: Mapping[Lane, Plan]) -> bool:
-        """Whether the lane's tasks cannot run here, or an instance without a dispatcher has room for some too."""
-        return not self._runs_here(lane, plans) or (lane in plans and plans[lane].room != 0)
-
-    def _owner_of(self, lane: Lane) -> str:
-        """Return the server whose dispatchers should have the lane's tasks."""
-        is_here = lane.target.server == self._server and can_claim(self._claimable, lane)
-        return self._server if is_here else self._roster.owner_of(lane)
-
-    def _can_pass_on(self, lanes: Sequence[Lane], plans: Mapping[Lane, Plan]) -> bool:
-        """Whether one of the lanes has room through the client, or may belong to another server."""
-        for lane in lanes:
-            if lane.queue.server != self._server:  # it cannot run here, so it goes back to its first server
-                return True
-            if lane in plans and (plans[lane].room or lane.target.server != self._server):
-                return True
-        return False
 
     def _commit(
         self, offers: Sequence[Offer], remote: Sequence[Lane], plans: Mapping[Lane, Plan]
     ) -> tuple[list[int], list[Claim]]:
         """Run the transaction of `_exchange`. Returns the tasks to settle, and the claims to start on this instance."""
-        outcomes, claims = self._outcomes, self._claims
+        outcomes, claims = self._held.outcomes, self._claims
         touched = {*remote, *(outcome.claim.lane for outcome in outcomes)}
         # Where these tasks go depends on the other dispatchers, which may have changed since the last heartbeat.
-        reads_roster = bool(self._local.failing) or any(map(self._involves_other_servers, touched))
+        reads_roster = bool(self._local.failing) or any(map(self._placement.involves_other_servers, touched))
         claims.serial += 1
         try:
             with self._transaction() as tx:
                 stored = self._progress.store(tx, {outcome.claim.number for outcome in outcomes})
                 if reads_roster:
                     self._roster.read(tx)
-                to_settle = claims.record(tx, outcomes, self._owner_of) if outcomes else []
+                to_settle = claims.record(tx, outcomes, self._placement.owner_of) if outcomes else []
                 # A suspect's turn has ended, or one more crash may have made a new suspect.
                 if any(outcome.claim.crashes >= SUSPECT_CRASHES - 1 for outcome in outcomes):
                     claims.release_suspect(tx)
                 if self._must_scan:
                     self._scan(tx)
-                if self._due_at <= tx.now:
-                    self._due_since = timers.start_due(tx, self._server, self._due_since, self._declared)
-                    self._due_at = timers.next_due(tx, self._server, self._due_since, self._declared)
+                self._due_timer.fire(tx)
                 local = self._claim_for(tx, offers)
                 sent = {lane: self._pass_on(tx, lane, plans.get(lane)) for lane in remote}
         except PalmError:
-            self._unconfirmed.append(claims.serial)
+            self._held.on_failed_commit()
             raise
 
         # The transaction has committed.
         self._progress.forget(stored)
-        self._outcomes = []  # before `_accept`, which may add to them
+        self._held.on_stored()  # before `_accept`, which may add outcomes
         if self._django:
             self._django.on_stored(outcomes)
-        ended = set[ClaimId]()
-        for outcome in outcomes:
-            is_overdue = type(outcome) is Failed and outcome.is_running  # its claim lasts until the function returns
-            if not is_overdue:
-                ended.add(outcome.claim.claim_id)
-        self._held -= ended
-        self._revoked -= ended
         if outcomes:
             self._core.world.submit(partial(self._remote.count, outcomes))
         if reads_roster:
-            self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
+            self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
         for lane, claimed in sent.items():
             runnable = self._accept(claimed, plans, is_local=False)
             if runnable:
                 self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease_until))
         return to_settle, self._accept(local, plans, is_local=True)
 
-    def _involves_other_servers(self, lane: Lane) -> bool:
-        return any(stage.server != self._server for stage in lane.queue.route)
-
     def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> list[Claim]:
         """Claim as many tasks as this instance has offered room for."""
         counts = Counter[Lane]()
         for offer in offers:
-            if self._last_chance.allows(offer.lane, self._held):
+            if self._last_chance.allows(offer.lane, self._held.ids):
                 counts[offer.lane] += offer.tasks
         if not counts:  # `vet` would forget the suspect that is waiting for its turn
             return []
@@ -442,7 +352,7 @@ class Dispatcher:
             if lane in self._lanes.pending:
                 fails_only_here = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
                 claimed += self._lanes.claim(tx, lane, count, leaves_retries=fails_only_here)
-        return self._last_chance.vet(tx, claimed, self._held)
+        return self._last_chance.vet(tx, claimed, self._held.ids)
 
     def _runs_in_process(self, lane: Lane) -> bool:
         children = self._instance.invoker.children
@@ -456,24 +366,24 @@ class Dispatcher:
         begins_here = lane.queue.server == self._server
         if begins_here and plan is None:  # the route is waiting for a server or a function
             return []
-        owner = self._owner_of(lane)
+        owner = self._placement.owner_of(lane)
         if owner != self._server and (plan is None or plan.is_stagewise):
             self._lanes.move(tx, lane, owner)
             return []
         if plan is None or not plan.room:
             return []
         # Only a dispatcher's own instance shows when a function has returned, so keep the tasks with keys for one.
-        if plan.is_stagewise and any(member.can_claim(lane) for member in self._all_dispatchers().values()):
+        if plan.is_stagewise and any(member.can_claim(lane) for member in self._placement.all_dispatchers().values()):
             return self._lanes.claim_keyless(tx, lane, plan.room)
         return self._lanes.claim(tx, lane, plan.room)
 
     def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
         """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
-        self._held.update(claim.claim_id for claim in claimed)
+        self._held.ids.update(claim.claim_id for claim in claimed)
         runnable = []
         for claim in claimed:
             if claim.crashes and self._may_have_run_once(claim, plans.get(claim.lane), is_local):
-                self._outcomes.append(Failed(claim, fate_unknown_error(claim.id)))
+                self._held.outcomes.append(Failed(claim, fate_unknown_error(claim.id)))
             else:
                 runnable.append(claim)
         return runnable
@@ -489,49 +399,32 @@ class Dispatcher:
             return self._django.is_at_most_once(claim)
         return is_local and options_of(self._instance.functions[claim.lane.target.function]).at_most_once
 
-    def _settle(self, numbers: Collection[int]) -> None:
-        """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""
-        unchecked: list[int] = []
-        late: list[int] = []
-        if self._must_expire or self._check_from is not None:
-            with self._transaction() as tx:
-                if self._check_from is not None:
-                    unchecked = blocking.unchecked(tx, self._check_from)
-                if self._must_expire or unchecked:
-                    late = blocking.past_deadline(tx, self._server)
-                numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
-                if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
-                    numbers.update(blocking.unchecked(tx, unchecked[-1], newest=True))
-        blocking.settle(self._transaction, numbers)
-        # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
-        self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
-        self._must_expire = len(late) == MAX_SWEEP_TASKS
-
     # -- the lease ----------------------------------------------------------------------------------------------------
 
     def _heartbeat(self) -> None:
         """Renew the lease, compare this dispatcher's claims with the journal's, and remove dead dispatchers."""
         dead = self._roster.find_dead(self._registered)
         self._missing = self._call_on_io_thread(self._remote.missing_functions) if self._lanes.pending else {}
-        self._claimable = self._local.claimable()
+        self._placement.claimable = self._local.claimable()
         # The lease counts from before the transaction, because the reply to its commit may arrive after a takeover.
         began_at, began_ns = time.monotonic(), self._host.now()
         with self._transaction() as tx:
             missing = {lane.queue.text: str(error) for lane, (error, _) in self._missing.items()}
-            was_listed = self._roster.beat(tx, self._instance.functions, self._claimable, self._local.failing, missing)
+            was_listed = self._roster.beat(
+                tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
+            )
             # If this dispatcher was taken for dead, a takeover may be in progress.
             is_running = self._claims.held(tx, locks=not was_listed)
-            unknown = is_running.keys() - self._held
-            self._end_unknown_claims(tx, unknown)
+            unknown = is_running.keys() - self._held.ids
+            self._held.end_unknown(tx, unknown)
             self._roster.remove(tx, dead)
             if self._django:
                 self._django.declarations.reconcile(tx, self._id)
         if self._django:
             self._django.declarations.on_committed()
         # Revoke before the lease is renewed, so that a claim that was taken over cannot start under the new one.
-        revoked = {claim for claim in self._held - self._revoked if not is_running.get(claim)}
+        revoked = self._held.revoke(is_running)
         if revoked:
-            self._revoked |= revoked
             self._host.submit(partial(self._local.revoke, revoked))
             self._core.world.submit(partial(self._remote.revoke, revoked))
         self._lease_until = began_ns + int(LEASE_S * 1e9)
@@ -539,21 +432,10 @@ class Dispatcher:
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
         if dead or unknown:  # their tasks must be taken over, or found again
-            self._request_full_sweep()
-        self._core.world.submit(partial(self._remote.on_roster, self._all_dispatchers()))
+            self._sweep_timer.request_full_sweep()
+        self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
         # A Django worker that this journal does not list runs the tasks of another database.
-        self._has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
-
-    def _end_unknown_claims(self, tx: TaskTransaction, claims: Collection[ClaimId]) -> None:
-        """End claims that only the journal lists. If their commit got no reply, they have not started. Otherwise the
-        journal has lost the commits that ended them, and they may have run.
-        """
-        unstarted = [(number, serial) for number, serial in claims if serial in self._unconfirmed]
-        self._claims.undo(tx, unstarted)
-        self._claims.abandon(tx, claims)  # counts a crash for those that are still running
-
-    def _all_dispatchers(self) -> dict[str, Member]:
-        return {**self._roster.others, self._id: Member(self._server, time.time(), None, self._claimable, ())}
+        self._placement.has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
 
     def _registered(self) -> set[str] | None:
         """Return the ids of the instances in the registry, or None if it is unavailable."""
@@ -567,17 +449,14 @@ class Dispatcher:
     def _sweep(self) -> None:
         with self._transaction() as tx:
             correct_schedules(tx.raw, tx.namespace, self._server, tx.now)
-            before, self._snapshot = self._snapshot, timers.oldest_snapshot(tx)
-            is_snapshot_held = before is not None and before == self._snapshot
-            if is_snapshot_held and time.monotonic() - self._swept_at < SNAPSHOT_SWEEP_INTERVAL_S:
-                # Searching from the remembered positions skips the dead index entries that the snapshot keeps.
-                self._lanes.poll()
-                self._due_at = timers.next_due(tx, self._server, self._due_since, self._declared)
-            else:
+            if self._sweep_timer.needs_full_sweep(tx):
                 self._search_table(tx)
-                self._swept_at = time.monotonic()
-        # A slow sweep must leave time in which tasks can start.
-        self._sweep_at = max(self._heartbeat_at, time.monotonic() + HEARTBEAT_INTERVAL_S / 2)
+                self._sweep_timer.on_full_sweep()
+            else:
+                # Searching from the remembered positions skips the dead index entries that a snapshot keeps.
+                self._lanes.poll()
+                self._due_timer.poll(tx)
+        self._sweep_timer.schedule_next(self._heartbeat_at)
         if self._lanes.pending:
             self._signal.set()
 
@@ -598,16 +477,13 @@ class Dispatcher:
             if missing_s >= MISSING_FUNCTION_WAIT_S:
                 self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
         self._scan(tx)
-        self._undecided_from = conditions.decide_some(tx, self._undecided_from)
-        self._check_from = min(blocking.unchecked(tx, 0), default=None)
-        self._must_expire = bool(blocking.past_deadline(tx, server))
-        self._must_delete = bool(timers.past_keep(tx, server, 1))
+        self._settler.search(tx)
 
     def _scan(self, tx: TaskTransaction) -> None:
         """Find the ready and the delayed tasks without relying on notices."""
         self._lanes.scan(tx)
-        self._must_scan, self._due_since = False, 0.0
-        self._due_at = timers.next_due(tx, self._server, 0.0, self._declared)
+        self._must_scan = False
+        self._due_timer.scan(tx)
 
     def _shut_down(self) -> None:
         """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
@@ -615,10 +491,12 @@ class Dispatcher:
         self._collect_outcomes()
         for claim, is_once in running:
             if is_once or (self._django and self._django.is_at_most_once(claim)):  # it must not be queued again
-                self._outcomes.append(Failed(claim, fate_unknown_error(claim.id), is_running=True))
+                self._held.outcomes.append(Failed(claim, fate_unknown_error(claim.id), is_running=True))
         with self._transaction() as tx:
             self._progress.store(tx, None)
-            to_settle = self._claims.record(tx, self._outcomes, self._owner_of) if self._outcomes else []
+            to_settle = (
+                self._claims.record(tx, self._held.outcomes, self._placement.owner_of) if self._held.outcomes else []
+            )
             self._claims.interrupt(tx, [claim.claim_id for claim, _ in running], self._stop_cause)
             # Whatever the journal still lists as running has never reached a runner.
             unstarted = [claim for claim, is_running in self._claims.held(tx).items() if is_running]

@@ -5,6 +5,8 @@ The column `due_at` is the time at which a delayed task becomes ready, or at whi
 
 from __future__ import annotations
 
+from math import inf
+
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
@@ -16,6 +18,37 @@ FAILED_ROW_S = 300.0
 """How long the row of a failed task stays in the table whatever its `keep`, so that monitoring sees the failure."""
 
 _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
+
+
+class DueTimer:
+    """A dispatcher's knowledge of when its server's next delayed task or schedule is due."""
+
+    def __init__(self, server: str) -> None:
+        self.due_at = inf
+        self.declared = ""
+        """The schedules that this Django worker declares, and so may fire. See `Declarations.text`."""
+        self._server = server
+        self._since = 0.0
+        """The time before which all delayed tasks have been made ready."""
+
+    def on_delayed(self, due_at: float) -> None:
+        self.due_at = min(self.due_at, due_at)
+        self._since = min(self._since, due_at)
+
+    def fire(self, tx: TaskTransaction) -> None:
+        """Start what is due, if anything is."""
+        if self.due_at <= tx.now:
+            self._since = start_due(tx, self._server, self._since, self.declared)
+            self.poll(tx)
+
+    def poll(self, tx: TaskTransaction) -> None:
+        """Find the next due time, from the remembered position on."""
+        self.due_at = next_due(tx, self._server, self._since, self.declared)
+
+    def scan(self, tx: TaskTransaction) -> None:
+        """Find the next due time without relying on notices."""
+        self._since = 0.0
+        self.poll(tx)
 
 
 def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> float:
@@ -59,14 +92,3 @@ def delete_past_keep(tx: TaskTransaction, server: str) -> bool:
     numbers = past_keep(tx, server, MAX_DELETED_TASKS)
     tx.for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
     return len(numbers) == MAX_DELETED_TASKS
-
-
-def oldest_snapshot(tx: TaskTransaction) -> str | None:
-    """Return a value that stays the same for as long as one transaction keeps PostgreSQL from removing old rows."""
-    if tx.dialect == "sqlite":
-        return None
-    [(oldest,)] = tx.execute(
-        "SELECT CAST(backend_xmin AS TEXT) FROM pg_stat_activity WHERE datname = current_database() "
-        "OR datname IS NULL ORDER BY age(backend_xmin) DESC NULLS LAST LIMIT 1"
-    ) or [(None,)]
-    return None if oldest is None else str(oldest)

@@ -15,7 +15,7 @@ BUGS = (
     ),
     Planted(
         "task-claimed-by-a-commit-without-a-reply",
-        "tasks.dispatcher:Dispatcher._end_unknown_claims",
+        "tasks.held_claims:HeldClaims.end_unknown",
         prepend("return"),
         "a dispatcher that got no reply to its commit never starts the tasks that the commit claimed",
         {"durable/tasks": "program"},

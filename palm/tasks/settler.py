@@ -1,0 +1,70 @@
+"""`Settler`, which expires, unblocks and deletes tasks for a dispatcher.
+
+It works in batches, one of each kind in an iteration of the dispatcher, so that tasks can start between them.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import Callable, Collection
+
+from palm.tasks import blocking, conditions, timers
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
+
+
+class Settler:
+    """Remembers what is left to do. `transaction` opens one of the dispatcher's transactions."""
+
+    def __init__(self, server: str, transaction: Callable[[], AbstractContextManager[TaskTransaction]]) -> None:
+        self._server = server
+        self._transaction = transaction
+        self._check_from: int | None = None
+        """The row number from which there may be tasks to settle, or None if there are none."""
+        self._undecided_from = 0
+        """The row number from which the next search looks at the tasks with `when`."""
+        self._must_expire = False
+        """Whether there may be waiting tasks whose time to start has passed."""
+        self._must_delete = False
+        """Whether there may be finished tasks whose retention period has passed."""
+
+    @property
+    def has_work(self) -> bool:
+        return self._must_delete or self._must_expire or self._check_from is not None
+
+    def on_unchecked(self, first: int) -> None:
+        """Take note of tasks to settle, from this row number on."""
+        if self._check_from is None or first < self._check_from:
+            self._check_from = first
+
+    def search(self, tx: TaskTransaction) -> None:
+        """Find the work that no notice has announced."""
+        self._undecided_from = conditions.decide_some(tx, self._undecided_from)
+        self._check_from = min(blocking.unchecked(tx, 0), default=None)
+        self._must_expire = bool(blocking.past_deadline(tx, self._server))
+        self._must_delete = bool(timers.past_keep(tx, self._server, 1))
+
+    def work(self, numbers: Collection[int]) -> None:
+        """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
+        if numbers or self._must_expire or self._check_from is not None:
+            self._settle(numbers)
+        if self._must_delete:
+            with self._transaction() as tx:
+                self._must_delete = timers.delete_past_keep(tx, self._server)
+
+    def _settle(self, numbers: Collection[int]) -> None:
+        """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""
+        unchecked: list[int] = []
+        late: list[int] = []
+        if self._must_expire or self._check_from is not None:
+            with self._transaction() as tx:
+                if self._check_from is not None:
+                    unchecked = blocking.unchecked(tx, self._check_from)
+                if self._must_expire or unchecked:
+                    late = blocking.past_deadline(tx, self._server)
+                numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
+                if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
+                    numbers.update(blocking.unchecked(tx, unchecked[-1], newest=True))
+        blocking.settle(self._transaction, numbers)
+        # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
+        self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
+        self._must_expire = len(late) == MAX_SWEEP_TASKS
