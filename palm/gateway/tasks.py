@@ -105,11 +105,11 @@ class TaskRoutes:
             task = await self._client.enqueue(route, payload, id=id, **options)
             warning = ""
             if id == task.id or options["unique"] is not None:
-                warning = await self._check_repeat(task.id, parse_route(route), payload, options["headers"] or {})
+                warning = await self._check_repeat(task.id, parse_route(route), payload, options)
         body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
         return _accepted(request, body, *known, warning=warning)
 
-    async def _check_repeat(self, id: str, route: Route, payload: bytes, headers: Mapping[str, str]) -> str:
+    async def _check_repeat(self, id: str, route: Route, payload: bytes, options: Mapping[str, Any]) -> str:
         """Compare a request with the task that stands for it. Refuses another route, and returns a warning for another
         payload or other forwarded headers.
         """
@@ -125,6 +125,9 @@ class TaskRoutes:
             warnings.append(
                 f"ignored this payload, because the id {id!a:.200} belongs to a task with another: {advice}"
             )
+        headers = options["headers"] or {}
+        if options["unique"] is None:  # a client that repeats an id need not repeat the headers
+            headers = {**stored.headers, **headers}
         if names := self._client.forwarded.differing(headers, stored.headers):
             warnings.append(
                 f"the task {id!a:.200} exists with another value of {', '.join(names)}, and keeps it: "

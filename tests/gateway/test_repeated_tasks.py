@@ -20,5 +20,5 @@ def test_task_with_other_forwarded_headers_is_returned_with_a_warning(tmp_path: 
                 answers = [http.post(f"/enqueue/bank.statement?{query}", headers=user) for user in users]
                 warnings = [answer.headers.get("Palm-Warning", "") for answer in answers]
                 assert len({answer.json()["id"] for answer in answers}) == 1
-                assert ["X-User" in warning for warning in warnings] == [False, False, True, True]
+                assert ["X-User" in warning for warning in warnings] == [False, False, True, "unique" in query]
                 assert "'ann'" not in warnings[2]
