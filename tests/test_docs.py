@@ -98,6 +98,7 @@ def test_python_compiles(page: Path) -> None:
 RUN = [
     "streams",
     "sources-and-sinks",
+    "direct-jobs",
     "servers",
     "functions",
     "payloads",
@@ -160,7 +161,7 @@ def test_examples_return_the_values_in_their_comments(name: str) -> None:
                 exec(code, space)
                 made = space.get(statement.name) if isinstance(statement, ast.ClassDef) else None
                 if made is not None and issubclass(made, palm.RegisteredServer):
-                    sim.serve(made, name=default_name(made.__name__), instances=2, service_s=0.001)
+                    sim.serve(made, name=default_name(made.__name__), instances=2, service_s=0.001, allow_files=["/"])
     assert checked
 
 

@@ -86,7 +86,8 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
         sent, delivered = job.ledger.sent, job.ledger.delivered
         failed = sent - delivered - job.ledger.in_flight + job.failed_results
         counts = (f"{count:,}" for count in (sent, delivered, failed))
-        rows.append((job.name, job.state, *counts, format_time(job.updated_at), _route(job)))
+        state = job.state if job.share_done is None or job.state == "finished" else f"{job.state} ({_percent(job)})"
+        rows.append((job.name, state, *counts, format_time(job.updated_at), _route(job)))
     print_table(rows)
     for job in infos:
         if job.merging:
@@ -102,6 +103,9 @@ def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
     fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
     fields["results"] = job.failed_results and f"{fields.pop('failed_results'):,} failed"
     fields["merging"] = job.merging.removeprefix("merging ")  # the label says it
+    if job.share_done is not None:
+        fields.pop("share_done", None)
+        fields["done"] = f"{_percent(job)} of the input"
     for key, value in [*fields.items(), *(("failure", failure_line(outcome)) for outcome in failures)]:
         if value:
             print_text(f"{key:>10}  {one_line(value)}")
@@ -155,7 +159,7 @@ def _entry(job: JobInfo) -> dict[str, Any]:
         "updated_at": format_time(job.updated_at),
         "ledger": job.ledger._asdict(),
         "error": job.error,
-    } | {name: value for name in ("merging", "failed_results") if (value := getattr(job, name))}
+    } | {name: value for name in ("merging", "failed_results", "share_done") if (value := getattr(job, name))}
 
 
 def _outcome_entry(outcome: Outcome) -> dict[str, Any]:
@@ -172,6 +176,10 @@ def _as_bytes(payload: Any) -> bytes:
 def failure_line(outcome: Outcome) -> str:
     label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
     return f"{label}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
+
+
+def _percent(job: JobInfo) -> str:
+    return f"{int(100 * (job.share_done or 0))}%"
 
 
 def _route(job: JobInfo) -> str:

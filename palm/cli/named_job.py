@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
 
 _FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
-_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database")
+_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database", "direct")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -38,6 +38,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument("--name", help="name of the job; `palm jobs` lists the named jobs")
     add_default_journal_option(group)
+    group.add_argument(
+        "--direct",
+        action="store_const",
+        const=True,
+        help="let the workers read --in and write --out, which needs `palm run --allow-files`",
+    )
     group.add_argument(
         "--format",
         choices=["csv", "jsonl", "parquet", "lines", "whole"],
@@ -76,9 +82,10 @@ def run(args: argparse.Namespace) -> int:
         print_notice("job", error)
         return 2
     try:
-        with open_client(args, wait=args.wait) as client, _showing_merges():
-            finished = client.run(args.name, source, stages(args.route), into=sinks, headers=dict(args.headers))
-        _report(args, finished, prints_results=not sinks)
+        with open_client(args, wait=args.wait) as client, _showing("merge"), _showing("progress"):
+            route, headers = stages(args.route), dict(args.headers)
+            finished = client.run(args.name, source, route, into=sinks, headers=headers, direct=bool(args.direct))
+        _report(args, finished, prints_results=not (sinks or args.direct))
         return int(finished.ledger.delivered < finished.ledger.sent or any(finished.failures()))
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
@@ -86,9 +93,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _showing_merges() -> Iterator[None]:
-    """Print the progress of the final merge of output files."""
-    logger, handler = logging.getLogger("palm.client.merge"), logging.StreamHandler()
+def _showing(topic: str) -> Iterator[None]:
+    """Print the progress of a direct job, or of the final merge of output files."""
+    logger, handler = logging.getLogger(f"palm.client.{topic}"), logging.StreamHandler()
     handler.setFormatter(logging.Formatter("palm job: %(message)s"))
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)
@@ -117,6 +124,8 @@ def _check(args: argparse.Namespace) -> None:
             "a named job writes results to --out or --table as they arrive: "
             "to get them in input order, omit those options and redirect its standard output"
         )
+    if args.direct and (args.ordered or args.table or args.query or not _reads_files(args)):
+        raise BadRequest("--direct needs files for --in and --out, and keeps no order: change them, or omit --direct")
     if args.query and args.source != "-":
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):

@@ -195,6 +195,8 @@ class Kind:
     """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,
     the database that records the progress of named jobs.
     """
+    runs_directly: bool = False
+    """Whether the server can run a direct job, whose workers read and write the files."""
     hooks: tuple[str, ...] = ()
     """The names of the methods that only PALM itself calls, such as `key`. Clients cannot call these hook methods as
     remote functions. Other kinds of server may use the same names for ordinary functions.
@@ -211,12 +213,20 @@ class Kind:
 KINDS = {
     kind.name: kind
     for kind in (
-        Kind("RegisteredServer"),
-        Kind("ButterflyServer", parallel=True, splits=True),
+        Kind("RegisteredServer", runs_directly=True),
+        Kind("ButterflyServer", parallel=True, splits=True, runs_directly=True),
         Kind("ScatterGatherServer", parallel=True, splits=True, hooks=("scatter", "gather"), read=_scatter_gather),
         Kind("ReduceServer", parallel=True, reduces=True, hooks=("key",), read=_reduction),
-        Kind("MapReduceServer", parallel=True, reduces=True, maps=True, hooks=("map",), read=_map_reduction),
-        Kind("SourceServer", splits=True, names_branches=True),
+        Kind(
+            "MapReduceServer",
+            parallel=True,
+            reduces=True,
+            maps=True,
+            runs_directly=True,
+            hooks=("map",),
+            read=_map_reduction,
+        ),
+        Kind("SourceServer", splits=True, names_branches=True, runs_directly=True),
         Kind("SinkServer", is_sink=True, read=_sink),
         Kind("KeyedServer", stateful=True, hooks=("key",), read=_keyed),
         Kind("WindowedServer", stateful=True, hooks=("key", "time"), read=_windowed),

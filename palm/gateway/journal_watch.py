@@ -148,5 +148,5 @@ def _job(job: JobInfo) -> dict[str, Any]:
         "updated_at": job.updated_at,
         "sent": ledger.sent,
         "delivered": ledger.delivered,
-        "failed": ledger.failed + ledger.expired + ledger.dead_lettered,
-    }
+        "failed": ledger.failed + ledger.expired + ledger.dead_lettered + job.failed_results,
+    } | ({} if job.share_done is None else {"share_done": job.share_done})

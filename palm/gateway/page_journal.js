@@ -11,7 +11,8 @@ const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" :
 
 function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_named_job_count: running}) {
   const rows = visibleRows("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
-    h("td", h("b", job.name), h("span.note", ` · ${job.source} → ${arrows(job.route)}`), job.error && h("p.note.bad", job.error)),
+    h("td", h("b", job.name), h("span.note", ` · ${job.source} → ${arrows(job.route)}`),
+      job.share_done !== undefined && h("span.note", ` · ${Math.floor(100 * job.share_done)}% of the input done`), job.error && h("p.note.bad", job.error)),
     h("td.number.wide", number(job.sent)), countCell(job.delivered), countCell(job.failed, job.failed),
     h("td.number.wide", dateTime(job.created_at)), h("td.number.wide", dateTime(job.updated_at))));
   const columns = {state: "", job: "", read: "number.wide", delivered: "number", failed: "number", started: "number.wide", "last commit": "number.wide"};

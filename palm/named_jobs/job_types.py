@@ -37,7 +37,7 @@ from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
-REDUCTION_STAGE = -105
+REDUCTION_STAGE, DIRECT_STAGE = -105, -106
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """
@@ -222,6 +222,12 @@ class JobTypes:
         stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)
         self.saved = stored or self.saved
         self.source, self.marked = msgspec.json.decode(self.saved)
+
+    def add_dumped(self, dumped: bytes) -> None:
+        """Add the types that a worker of a direct job has found."""
+        source, marked = msgspec.json.decode(dumped)
+        self.add_source(source)
+        self.marked = _merge(self.marked, marked)
 
     def dump(self) -> bytes:
         return msgspec.json.encode([self.source, self.marked])

@@ -15,10 +15,10 @@ from typing import Any, Callable, Iterator, Literal, Sequence
 from palm.core.ledger import Ledger
 from palm.core.pickling import accept_older_pickles
 from palm.core.route import RouteText, parse_route
-from palm.errors import NoSuchJob, did_you_mean
+from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
-from palm.named_jobs.job_types import MERGE_STAGE
+from palm.named_jobs.job_types import DIRECT_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
@@ -30,12 +30,21 @@ HEARTBEAT_INTERVAL_S = 5.0
 commit, the job also checks whether a user has requested a retry, and whether another process has taken the job over.
 """
 
+DIRECT_PREFIX = "direct "
+"""Precedes the description of a direct job's source."""
+DIRECT_SHARE, DIRECT_REDUCES = 0, 1
+"""The kinds of a direct job's records that have the share of its input that is done, and that mark a map-reduce."""
+
+_DIRECT_RECORD = (
+    f"SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {DIRECT_STAGE} AND window_end"
+)
 _FAILED_KEYS = (
     f"coalesce((SELECT failures FROM palm_emitted WHERE job = palm_jobs.id AND number = {FAILED_RESULTS_NUMBER}), 0)"
 )
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
     f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {MERGE_STAGE} LIMIT 1), "
+    f"({_DIRECT_RECORD} = {DIRECT_SHARE}), "
     "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
     f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS}, "
     "sent, delivered, failed, expired, dead_lettered"
@@ -64,6 +73,7 @@ class JobInfo:
         merging: How far a running job is with merging its output files, as in `"merging /out/a.csv: 40%"`, or `""`.
         failed_results: The number of a reduction's keys that have failed, and of the results of reductions and windows
             that a sink has rejected. The ledger does not count them, because they belong to no single message.
+        share_done: For a direct job, the share of its input that is done, from 0 to 1. None for any other job.
     """
 
     name: str
@@ -80,6 +90,7 @@ class JobInfo:
     ledger: Ledger
     merging: str = ""
     failed_results: int = 0
+    share_done: float | None = None
 
     @property
     def prefix(self) -> str:
@@ -201,6 +212,13 @@ class NamedJobs:
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
             )
+            query = f"SELECT {_FAILED_KEYS}, ({_DIRECT_RECORD} = {DIRECT_REDUCES}) FROM palm_jobs WHERE id = ?"
+            [(failed_keys, reduces)] = tx.execute(query, [job.id])
+            if reduces is not None and (counts or failed_keys):
+                raise BadRequest(
+                    f"the direct map-reduce {name!r} cannot be retried, because its tables are merged only once: "
+                    "delete the job and its output, and run it again"
+                )
             results = queue_rejected_results(tx, job.id)
             if late:
                 tx.execute("UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_late = 1", [job.id])
@@ -212,7 +230,6 @@ class NamedJobs:
                     "state = CASE state WHEN 'finished' THEN 'stopped' ELSE state END WHERE id = ?",
                     [counts["failed"], counts["expired"], counts["dead_lettered"], job.id],
                 )
-            [(failed_keys,)] = tx.execute(f"SELECT {_FAILED_KEYS} FROM palm_jobs WHERE id = ?", [job.id])
         return counts.total() + results + int(failed_keys)
 
     def delete(self, name: str) -> None:
@@ -247,6 +264,10 @@ class NamedJobs:
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
+        if job.source.startswith(f"{DIRECT_PREFIX}Files(") and not only_failures:
+            raise BadRequest(
+                f"the direct job {job.name!r} keeps no successful outcomes: read its output, or failures()"
+            )
         decoder, stage = None if returns is None else ResultDecoder(returns), parse_route(job.route)[-1]
         if decoder is not None:
             decoder.source_form = job.form
@@ -311,7 +332,7 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 
 
 def _info_of(row: Row, now: float) -> JobInfo:
-    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, *counts = row
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, share, *counts = row
     failed_results, sent, *ended = counts
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
@@ -333,6 +354,7 @@ def _info_of(row: Row, now: float) -> JobInfo:
         ledger,
         merging,
         failed_results,
+        None if share is None else float(share),
     )
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from itertools import chain
-from typing import Any, AsyncIterator, Iterator
+from typing import Any, AsyncIterator, Callable, Iterator, Sequence
 
 from palm.core.ledger import Ledger
-from palm.core.route import parse_route
+from palm.core.route import Route, parse_route
 from palm.errors import BadRequest
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.message_outcomes import Outcome
@@ -17,6 +17,7 @@ from palm.messaging.options import check_seconds
 from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
+from palm.named_jobs.connector import Sink, Source
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
@@ -98,7 +99,9 @@ class RunRequest:
         returns: Any,
         keep: float | None,
         options: SendOptions,
+        direct: Callable[[Any, Route, Sequence[Sink]], Source] | None = None,
     ) -> None:
+        """`direct` returns the source of a direct job, given the source, route and sinks of an ordinary one."""
         if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
             raise BadRequest(
                 f"the name of a job is {name!r:.80}; it must be 1 to {MAX_NAME_LENGTH} printable characters, as in "
@@ -107,6 +110,8 @@ class RunRequest:
         source, sinks = source_of(source), sinks_of(into)
         route, self.returns = resolve(route, returns)
         options.create_runner(core, (), parse_route(route))  # checks the options
+        if direct is not None:
+            source = direct(source, parse_route(route), sinks)
         if self.returns is not None:
             ResultDecoder(self.returns)  # checks the type
         keep_s = keep if keep == float("inf") else check_seconds("keep", keep)

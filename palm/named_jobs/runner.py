@@ -27,7 +27,7 @@ from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.reduction import ReductionSender
 from palm.named_jobs.sender import SendOptions, send_all
-from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.sender_context import SenderContext, SplitSource
 from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.waiting_results import WaitingResults
@@ -276,6 +276,8 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
     """
     context = SenderContext(shared, job.id, route, spec.options, spec.source)
     instances = context.find_instances()
+    if isinstance(spec.source, SplitSource):
+        spec.source.start(context, spec.options, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
     shared.is_reducing = any(kind.reduces for kind in kinds)
     shared.is_stateful = any(kind.stateful for kind in kinds)

@@ -44,6 +44,7 @@ class ServerOptions:
     drain_s: float = 30.0
     record: str = ""
     """The path of the file to which timings for `palm calibrate` are appended, or "" to record nothing."""
+    allow_files: tuple[str, ...] = ()
     json_logs: bool = False
     launch: Launch | None = None
     """The command that starts a new worker to replace this process, or None if the process cannot be started again."""

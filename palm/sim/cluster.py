@@ -124,6 +124,7 @@ class ServerSpec:
     service: Distribution = ZERO
     costs: Costs = FREE
     options: Mapping[str, int] = field(default_factory=dict)
+    allow_files: tuple[str, ...] = ()
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
@@ -188,6 +189,8 @@ class Cluster:
         """A decorator that is applied to each of the user's server functions, so that tests can observe their calls.
         The decorator receives the name of the server instance and the function to wrap.
         """
+        self.on_instance: Callable[[ServerInstance, ProcessContext], None] = lambda instance, context: None
+        """Called for each new instance, before it starts."""
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
         """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
         functions run.
@@ -306,6 +309,7 @@ class Cluster:
                 lease_ttl_s=self._ttl_s,
                 renew=self._renew,
                 traits=traits_of(server),
+                allow_files=spec.allow_files,
                 **spec.options,
             ),
             instrument=instrument,
@@ -319,6 +323,7 @@ class Cluster:
         )
         bind(server, context)
         self.on_context(context)
+        self.on_instance(serving, context)
         self._record(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
         host.spawn(self._start_serving(instance, host, serving), "start")

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Mapping, NamedTuple, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any, Callable, Mapping, NamedTuple, Sequence
+
+import msgspec
 
 from palm.named_jobs.unreadable import Unreadable
 
@@ -16,3 +20,32 @@ class Block(NamedTuple):
     @classmethod
     def of(cls, records_by_line: Mapping[Any, bytes | Unreadable]) -> Block:
         return cls(list(records_by_line), list(records_by_line.values()))
+
+
+@dataclass(slots=True)
+class ColumnRows(Sequence[bytes]):
+    """Rows that are held by column, and are encoded as JSON only when one is needed.
+
+    Attributes:
+        record_class: Takes the cells of a row, and returns an object that msgspec encodes as the row.
+        chars: The length of the rows' text in their file.
+    """
+
+    names: list[str]
+    columns: list[list[Any]]
+    record_class: Callable[..., Any]
+    chars: int
+
+    @classmethod
+    def join(cls, parts: Sequence[ColumnRows]) -> ColumnRows:
+        columns = [list(chain.from_iterable(one)) for one in zip(*(part.columns for part in parts), strict=True)]
+        return replace(parts[0], columns=columns, chars=sum(part.chars for part in parts))
+
+    def __len__(self) -> int:
+        return len(self.columns[0])
+
+    def __getitem__(self, index: Any) -> Any:
+        cells = [column[index] for column in self.columns]
+        return (
+            replace(self, columns=cells) if isinstance(index, slice) else msgspec.json.encode(self.record_class(*cells))
+        )

@@ -10,6 +10,7 @@ import io
 import re
 from collections import Counter, deque
 from contextlib import suppress
+from dataclasses import dataclass
 from decimal import Decimal
 from itertools import chain, islice, repeat
 from types import GenericAlias
@@ -17,7 +18,7 @@ from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, S
 
 import msgspec
 
-from palm.connectors.files.block import Block
+from palm.connectors.files.block import Block, ColumnRows
 from palm.connectors.files.csv_cells import (
     AMBIGUOUS_NUMBER,
     NUMBER_KINDS,
@@ -46,6 +47,8 @@ _SAMPLE_LINES = 50
 _SURVEY_ROWS = 1024
 _BLOCK_ROWS, _BLOCK_PARTS = 256, 16
 """The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
+_CELL_CHARS = 64
+"""More than the characters that a number or a date can gain when it is converted."""
 _MISREAD = {
     int: re.compile(r"e|E|\.(?:0*[1-9]|(?<=\d{16}\.))"),  # rounded to a float first
     float: re.compile(r"(?m)n|N|-0$"),  # NaN and infinity become null, and -0 loses its sign
@@ -58,7 +61,20 @@ _HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"01234567
 _THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
+_encode_lines = msgspec.json.Encoder().encode_lines
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
+
+
+@dataclass(slots=True)
+class FileDecisions:
+    """The conclusions that take a pass through the whole file. Each is None until a row needs it.
+
+    Attributes:
+        quoting: Whether quote marks enclose cells. A tab-separated file needs it once a cell begins with one.
+    """
+
+    quoting: bool | None = None
+    spellings: Spellings | None = None
 
 
 class CsvRows:
@@ -66,6 +82,7 @@ class CsvRows:
 
     Attributes:
         types: The types to which columns are converted.
+        decisions: They may be replaced with those of another reader of the same file, before the first `read`.
     """
 
     def __init__(
@@ -83,13 +100,12 @@ class CsvRows:
         `reopen` opens the file a second time, to look at all of it.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
-        self._text = text
+        self.text = text
         self._options = options
         self._reopen = reopen
         self._row_lines: list[str] = []
         self._pending_lines: deque[str] = deque()
         """Lines that were read ahead, or that must be parsed again because an unclosed quote had joined them."""
-        self._spellings: Spellings | None = None
         self._has_skipped_row = False
         skip_lines, delimiter = options.skip_lines, options.delimiter
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
@@ -97,7 +113,7 @@ class CsvRows:
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
         deque(islice(text, skip_lines), maxlen=0)
         self._skip_lines = skip_lines
-        self._delimiter = (
+        self.delimiter = (
             delimiter
             or "\t" * is_tsv
             or detect_delimiter(
@@ -108,22 +124,41 @@ class CsvRows:
                 fields=[*fields, *options.types],
             )
         )
-        self._quoting = True if options.quoting is None and self._delimiter != "\t" else options.quoting
-        """Whether quote marks enclose cells. It is None until a cell of a tab-separated file begins with one."""
-        rows = split_rows(sample[:_SAMPLE_LINES], self._delimiter, quoting=options.quoting is not False)
+        self.decisions = FileDecisions(True if options.quoting is None and self.delimiter != "\t" else options.quoting)
+        rows = split_rows(sample[:_SAMPLE_LINES], self.delimiter, quoting=options.quoting is not False)
         first_line = next((line for line in sample if line.strip(BLANK)), "")
         is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
-        self._is_padded = is_padded and f'{self._delimiter}"' not in first_line
+        self._is_padded = is_padded and f'{self.delimiter}"' not in first_line
         self._width = 0
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
         self._choose_parsers(fields)
-        self._convert_plainly = self._plain_converter()
+        names = {f"cell_{index}": name for index, name in enumerate(self._columns)}
+        has_odd_names = any(re.search(r'["\\\0-\x1f]', name) for name in self._columns)
+        self._record_class = msgspec.defstruct("Record", list(names), rename=None if has_odd_names else names, gc=False)
+        self._convert_columns = (
+            (lambda values: None) if options.spreadsheet or has_odd_names else self._plain_converter()
+        )
 
     def read(self, count: int, size_bytes: int) -> Block:
         count = min(count, _BLOCK_ROWS)
-        lines = [] if self._pending_lines else self._text.read_lines(count, size_bytes)
-        line_numbers = self._text.last_line_numbers(len(lines))
+        return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
+
+    def read_columns(self, size_bytes: int, max_chars: int) -> Block:
+        """Like `read`, but the records are `ColumnRows` if they are all plain, and shorter than `max_chars`."""
+        lines = [] if self._pending_lines else self.text.read_lines(_BLOCK_ROWS, size_bytes)
+        text = "".join(lines)
+        with suppress(ValueError):
+            if lines and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
+                text.encode()  # fails for bytes that could not be decoded
+                cells: list[Any] = self._split_plainly(lines) or [*zip(*self._split_whole_lines(lines), strict=True)]
+                if cells and (values := self._convert_columns(cells)):
+                    rows = ColumnRows(self._columns, list(map(list, values)), self._record_class, len(text))
+                    return Block(self.text.last_line_numbers(len(lines)), rows)
+        return self._block_of(lines, _BLOCK_ROWS)
+
+    def _block_of(self, lines: list[str], count: int) -> Block:
+        line_numbers = self.text.last_line_numbers(len(lines))
         with suppress(ValueError):
             if (columns := self._split_plainly(lines)) and (payloads := self._convert_plainly(columns)):
                 return Block(line_numbers, payloads)
@@ -133,7 +168,7 @@ class CsvRows:
         numbers, texts, width = [], [], self._width
         for row in self._rows():
             if isinstance(row, list) and (len(row) < width or "".join(row[width:]).strip()):
-                row = self._unreadable(f"expected {width} fields separated by {self._delimiter!r}, found {len(row)}")
+                row = self._unreadable(f"expected {width} fields separated by {self.delimiter!r}, found {len(row)}")
             numbers.append(self._line)
             rows.append(row[:width] if isinstance(row, list) else row)
             texts.append("".join(self._row_lines))
@@ -143,13 +178,13 @@ class CsvRows:
 
     @property
     def _line(self) -> int:
-        return self._text.line_number - len(self._pending_lines) - len(self._row_lines) + 1
+        return self.text.line_number - len(self._pending_lines) - len(self._row_lines) + 1
 
     def tell(self) -> Any:
-        return None if self._pending_lines else self._text.tell()
+        return None if self._pending_lines else self.text.tell()
 
     def seek(self, offset: Any) -> None:
-        self._text.seek(offset)
+        self.text.seek(offset)
 
     # -- cells --------------------------------------------------------------------------------------------------------
 
@@ -157,7 +192,7 @@ class CsvRows:
         options = self._options
         self._columns = _match_names(self._columns, [*hinted, *options.types])
         for name in options.types if self._columns else ():
-            if name not in self._columns and f"/{name}=" not in f"/{self._text.name}":  # or a partition column
+            if name not in self._columns and f"/{name}=" not in f"/{self.text.name}":  # or a partition column
                 raise BadRequest(
                     f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
                 )
@@ -193,7 +228,7 @@ class CsvRows:
             row = list(map(without_formula_escape, row))
         record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
         nulls = self._options.nulls
-        cells = mark_nulls(row, text if self._quoting else "", self._delimiter, ("", *nulls))
+        cells = mark_nulls(row, text if self.decisions.quoting else "", self.delimiter, ("", *nulls))
         try:
             for index, (name, field, cell) in enumerate(zip(self._columns, self._fields, cells, strict=True)):
                 if cell is None and row[index] not in nulls and is_text_field(field) and not field.is_nullable:
@@ -204,18 +239,20 @@ class CsvRows:
                     record[name] = OMITTED if field.has_default else None
             return msgspec.json.encode({name: value for name, value in record.items() if value is not OMITTED})
         except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
-            return self._text.unreadable(number, text, str(error))
+            return self.text.unreadable(number, text, str(error))
 
-    def _plain_converter(self) -> Callable[[list[Any]], list[bytes] | None]:
-        """Return a function that encodes rows, given the cells of each column. It returns None or raises ValueError if
-        some row needs `_convert_carefully`.
+    def _convert_plainly(self, cells: list[Any]) -> list[bytes] | None:
+        values = self._convert_columns(cells)
+        return values and _encode_lines(map(self._record_class, *values)).splitlines()
+
+    def _plain_converter(self) -> Callable[[list[Any]], list[Any] | None]:
+        """Return a function that converts the cells of each column. It returns None, or it or its columns raise
+        ValueError, if some row needs `_convert_carefully`.
 
         msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
         columns of a row that msgspec rejects or could misread.
         """
-        columns, encode_lines = self._columns, msgspec.json.Encoder().encode_lines
-        if self._options.spreadsheet or any(re.search(r'["\\\0-\x1f]', name) for name in columns):
-            return lambda values: None
+        columns = self._columns
         classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
         plain = {
             index: (GenericAlias(list, classes[kind]), _HARMLESS[classes[kind]], _MISREAD[classes[kind]])
@@ -227,10 +264,8 @@ class CsvRows:
         others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
         has_nullable_text = len(plain) + len(others) < len(self._parsers)
         nulls = set(map(str.strip, self._options.nulls))
-        names = {f"cell_{index}": name for index, name in enumerate(columns)}
-        record_class = msgspec.defstruct("Record", list(names), rename=names, gc=False)
 
-        def convert(values: list[Any]) -> list[bytes] | None:
+        def convert(values: list[Any]) -> list[Any] | None:
             if (has_nullable_text or others) and not all(map(all, values)):
                 return None
             if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(values))):
@@ -244,7 +279,7 @@ class CsvRows:
                 values[index] = msgspec.convert(values[index], list_class, strict=False)
             for index, parse in others:
                 values[index] = map(parse, values[index])
-            return encode_lines(map(record_class, *values)).splitlines()
+            return values
 
         return convert
 
@@ -256,7 +291,7 @@ class CsvRows:
 
     def _survey(self) -> Spellings:
         """Return how the file spells numbers and dates. The first call reads the whole file."""
-        if self._spellings is None:
+        if self.decisions.spellings is None:
             spellings = Spellings()
             with self._reopen() as file:
                 reader = self._parse(islice(file, self._skip_lines, None))
@@ -264,8 +299,8 @@ class CsvRows:
                     columns = zip(*(row for row in rows if len(row) >= self._width), strict=False)
                     for name, field, cells in zip(self._columns, self._fields, columns, strict=False):
                         spellings.add(name, kind_of(field.type), cells)
-            self._spellings = spellings
-        return self._spellings
+            self.decisions.spellings = spellings
+        return self.decisions.spellings
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -273,12 +308,12 @@ class CsvRows:
         header = next(self._rows(), [])
         if isinstance(header, Unreadable):
             raise BadRequest(f"its header cannot be read: {header.reason}")
-        if problem := self._text.encoding_problem("".join(header)):
+        if problem := self.text.encoding_problem("".join(header)):
             raise BadRequest(f"in its header, {problem}")
-        is_exact = "".join(self._row_lines) == CsvWriter(self._delimiter).format_header(header)  # as PALM writes it
+        is_exact = "".join(self._row_lines) == CsvWriter(self.delimiter).format_header(header)  # as PALM writes it
         names = header if is_exact else without_trailing_blanks([name.strip() for name in header])
         names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
-        header_location = f"line {self._text.line_number} ({self._delimiter.join(names)!r:.60})"
+        header_location = f"line {self.text.line_number} ({self.delimiter.join(names)!r:.60})"
         if is_title(names, rows):
             advice = _HEADER_ADVICE + ", or pass delimiter=',' if it has only one column" * (len(names) == 1)
             raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {advice}")
@@ -297,13 +332,13 @@ class CsvRows:
         """Return the cells of each column, or nothing unless every line is a row that begins with text, and has quote
         marks only around whole cells. This takes half as long as the `csv` module.
         """
-        delimiter, width = self._delimiter, self._width
+        delimiter, width = self.delimiter, self._width
         text = "".join(lines)
         if not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
         text = text.replace("\r\n", "\n") if "\r" in text else text
         pieces = text.split('"')
-        if "\r" in text or len(pieces) % 2 == 0 or len(pieces) > 1 and not self._quoting:
+        if "\r" in text or len(pieces) % 2 == 0 or len(pieces) > 1 and not self.decisions.quoting:
             return []
         # Each line ending becomes a cell, and a single quote mark stands for each quoted text.
         cells = '"'.join(pieces[::2]).replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)
@@ -330,14 +365,14 @@ class CsvRows:
         return []
 
     def _settle_quoting(self, text: str) -> None:
-        if self._quoting is None and _OPENING_QUOTE.search(text):
+        if self.decisions.quoting is None and _OPENING_QUOTE.search(text):
             with self._reopen() as file:
-                self._quoting = detect_quoting(islice(file, self._skip_lines, None))
+                self.decisions.quoting = detect_quoting(islice(file, self._skip_lines, None))
 
     def _parse(self, lines: Iterable[str]) -> Iterator[list[str]]:
-        quoting: Any = csv.QUOTE_NONE if self._quoting is False else csv.QUOTE_MINIMAL
+        quoting: Any = csv.QUOTE_NONE if self.decisions.quoting is False else csv.QUOTE_MINIMAL
         return csv.reader(
-            lines, delimiter=self._delimiter, quoting=quoting, skipinitialspace=self._is_padded, strict=True
+            lines, delimiter=self.delimiter, quoting=quoting, skipinitialspace=self._is_padded, strict=True
         )
 
     def _rows(self) -> Iterator[list[str] | Unreadable]:
@@ -367,7 +402,7 @@ class CsvRows:
             return True
         if not self._has_skipped_row:
             self._has_skipped_row = True
-            self._text.warn(
+            self.text.warn(
                 f"has rows in which every cell is empty, such as line {self._line}: they are skipped unless you pass "
                 "nulls=['']"
             )
@@ -375,14 +410,14 @@ class CsvRows:
 
     def _lines(self) -> Iterator[str]:
         lines = self._row_lines
-        while line := self._pending_lines.popleft() if self._pending_lines else next(iter(self._text), ""):
+        while line := self._pending_lines.popleft() if self._pending_lines else next(iter(self.text), ""):
             lines.append(line := line if lines else line.lstrip("\ufeff"))
             if len(line) > MAX_PAYLOAD_BYTES:
                 raise csv.Error("line too long")
             yield line
 
     def _unreadable(self, problem: str) -> Unreadable:
-        return self._text.unreadable(self._line, "".join(self._row_lines), problem)
+        return self.text.unreadable(self._line, "".join(self._row_lines), problem)
 
 
 def _match_names(columns: list[str], fields: list[str]) -> list[str]:

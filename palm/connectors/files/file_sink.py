@@ -16,7 +16,7 @@ import re
 import zlib
 from contextlib import contextmanager
 from functools import partial
-from typing import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Callable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.csv_writer import CsvWriter, NewColumn
@@ -30,10 +30,16 @@ from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
 
+if TYPE_CHECKING:
+    from palm.connectors.files.parquet_writer import FolderSchema, WrittenFiles
+
 LINGER_S = 5.0
 """How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
 
 _LOG = logging.getLogger("palm.client")
+OPENED_MARKER = "opened"
+"""The file that is in the hidden directory from the start of a run until `finish`."""
+
 _MAX_NAME_BYTES = 255
 _PLACEHOLDER = re.compile(r"\{\w*\}")
 _BINARY_SUFFIX = re.compile(
@@ -57,13 +63,15 @@ class FileSink:
         self._is_single_file = "{id}" not in target
         stem = split_compression(target)[0]
         fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
-        self._format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
+        self.format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
         delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
+        self.csv_options = delimiter, options.spreadsheet
+        self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
         self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
-        self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
-        self.linger_s = 0.0 if self._format == "whole" else LINGER_S
+        self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
+        self.linger_s = 0.0 if self.format == "whole" else LINGER_S
         with self._translate_errors():
-            is_special = self._is_single_file and (self._format == "whole" or location.is_special())
+            is_special = self._is_single_file and (self.format == "whole" or location.is_special())
         if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
@@ -73,41 +81,46 @@ class FileSink:
             )
         if self._is_single_file and (placeholder := _PLACEHOLDER.search(target)):
             _LOG.warning("%s is the name of one file: only {id} is replaced, and not %s", location.url, placeholder[0])
-        self._expects_text = options.format is None and format_of(stem) is None and self._format == "lines"
+        self._expects_text = options.format is None and format_of(stem) is None and self.format == "lines"
         for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format", "nulls", "quoting"):
             if getattr(options, option) or getattr(options, option) is False:
                 raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
-        if options.spreadsheet and self._format != "csv":
+        if options.spreadsheet and self.format != "csv":
             raise BadRequest(f"spreadsheet=True applies only to CSV files, and not to {location.url}")
-        if self._format == "parquet":
+        if self.format == "parquet":
             import_pyarrow()
         with self._translate_errors():  # fails before any work is done if the directory is not writable
             location.check_bucket()
             # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
             # the journal has lost the record of that merge.
-            if self._is_single_file and self._has_outputs() and "opened" not in location.names_in(self._scratch):
+            if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
                 self._leave_marker("append")
-            self._leave_marker("opened")
+            self._leave_marker(OPENED_MARKER)
 
     def write(self, output: Output) -> None:
         with self._translate_errors():
-            if self._format == "whole":
+            if self.format == "whole":
                 for name, payload in zip([*map(self._name_for, output.ids)], output.payloads, strict=True):
-                    with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
+                    with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
                         file.write(payload)
                 return
-            lines = encode_lines(output, self._format)
+            lines = encode_lines(output, self.format)
+            self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)
             if self._is_single_file:
-                with self._location.open_for_writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
+                with self._location.open_for_writing(f"{self.scratch}/{output.id}.part", self.scratch) as file:
                     file.write(lines)
                 return
             name = self._name_for(f"{self._job.token}-{output.id}")
-            if self._format == "parquet":
+            if self.format == "parquet":
                 self._add_parquet_file(name, lines, output.types)
                 return
             self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
+
+    def _warn_of_pairs(self) -> None:
+        if self.format in ("csv", "parquet") and self._job.types:
+            self._job.types.warn_of_pairs(self._location.url)
 
     def _warn_if_binary(self, lines: bytes) -> None:
         try:
@@ -122,17 +135,54 @@ class FileSink:
 
     def _add_parquet_file(self, name: str, lines: bytes, types: ColumnType) -> None:
         """Write one of several files, with the schema that they share."""
-        from palm.connectors.files.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
+        content = self._folder_schema().encode(lines, self._written_files(types))
+        with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
+            file.write(content)
+
+    def _folder_schema(self) -> FolderSchema:
+        from palm.connectors.files.parquet_writer import FolderSchema  # imports pyarrow
+
+        return FolderSchema(self._job, self._location.url)
+
+    def _written_files(self, types: ColumnType) -> WrittenFiles:
+        from palm.connectors.files.parquet_writer import WrittenFiles  # imports pyarrow
 
         pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
-        files = WrittenFiles(self._location, pattern, self._scratch, types)
-        content = FolderSchema(self._job, self._location.url).encode(lines, files)
-        with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
-            file.write(content)
+        return WrittenFiles(self._location, pattern, self.scratch, types)
+
+    # -- the files that the workers of a direct job have written to the hidden directory ------------------------------
+
+    def stored_schema(self) -> bytes | None:
+        return self._folder_schema().load_serialized() if self.is_parquet_folder else None
+
+    def adopt_schema(self, schema: bytes) -> bool:
+        """See `FolderSchema.adopt`."""
+        with self._translate_errors():
+            types = self._job.types.result() if self._job.types else None
+            return self._folder_schema().adopt(schema, self._written_files(types))
+
+    def has_attempt(self, name: str) -> bool:
+        with self._translate_errors():
+            return self._location.exists(f"{self.scratch}/{name}")
+
+    def publish(self, name: str, id: str) -> None:
+        """Move a committed file to its place, or make it a part of the single file, unless that has been done."""
+        self._warn_of_pairs()
+        final = f"{self.scratch}/0-{quote(id, safe='')}.part"  # sorts before the part of any commit
+        if not self._is_single_file:
+            final = self._name_for(id if self.format == "whole" else f"{self._job.token}-{id}")
+        with self._translate_errors():
+            try:
+                self._location.rename(f"{self.scratch}/{name}", final)
+            except FileNotFoundError:
+                if self.has_attempt(name):
+                    raise
+
+    # -- the start and the end of a job -------------------------------------------------------------------------------
 
     def find_overwritten(self, source: Location) -> str | None:
         """Return the name of one of the source's files that this sink may write, or None."""
-        location, id_pattern = self._location, ".+" if self._format == "whole" else f"{self._job.token}-.+"
+        location, id_pattern = self._location, ".+" if self.format == "whole" else f"{self._job.token}-.+"
         if type(source.fs) is not type(location.fs):
             return None
         output = re.compile(id_pattern.join(map(re.escape, (location.root + self._target).split("{id}"))))
@@ -148,7 +198,7 @@ class FileSink:
         with self._translate_errors():
             if self._is_single_file:
                 self._merge()
-            self._location.remove_directory(self._scratch)
+            self._location.remove_directory(self.scratch)
 
     def _merge(self) -> None:
         """Merge the new part files into the output file, after any results that this job has already written there.
@@ -157,7 +207,7 @@ class FileSink:
         name is recorded in the journal before the temporary file replaces the output file. Each part is therefore
         merged exactly once, even after a crash at any step. A job that has failures and no results keeps the old file.
         """
-        location, scratch = self._location, self._scratch
+        location, scratch = self._location, self.scratch
         merged = self._last_merged()
         names = location.names_in(scratch)
         has_merged = merged is not None or "append" in names
@@ -192,14 +242,14 @@ class FileSink:
         has_warned = bool(self._csv.formula)
         write = partial(
             write_file,
-            format=self._format,
+            format=self.format,
             parts=parts,
             types=types,
             csv=self._csv,
             open_existing=open_existing,
             dicts=self._job.types.dict_columns() if self._job.types else (),
         )
-        open_file = partial(self._location.open_for_writing, name, self._scratch, compress_as=compress_as)
+        open_file = partial(self._location.open_for_writing, name, self.scratch, compress_as=compress_as)
         try:
             with open_file() as file:
                 write(file, may_restart=True)
@@ -216,7 +266,7 @@ class FileSink:
             )
 
     def _leave_marker(self, name: str) -> None:
-        with self._location.open_for_writing(f"{self._scratch}/{name}", self._scratch):
+        with self._location.open_for_writing(f"{self.scratch}/{name}", self.scratch):
             pass
 
     def _has_outputs(self) -> bool:
@@ -250,11 +300,7 @@ class FileSink:
             raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
 
     def _name_for(self, id: str) -> str:
-        safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
-        name = self._target.replace("{id}", safe)
-        if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
-            raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
-        return posixpath.normpath(name)
+        return file_name_for(self._target, id)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -264,3 +310,12 @@ class FileSink:
             raise
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error
+
+
+def file_name_for(pattern: str, id: str) -> str:
+    """Replace `{id}` in a sink's pattern. Raises ResultRejected if the id cannot be in a file name."""
+    safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
+    name = pattern.replace("{id}", safe)
+    if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
+        raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
+    return posixpath.normpath(name)

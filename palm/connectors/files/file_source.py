@@ -131,7 +131,8 @@ class FileSource:
             if payloads and is_whole != bool(ids):
                 break
             if self._options.chunk and not is_whole:
-                chunk = self._as_chunk(self._read_records(self._options.chunk, BATCH_BYTES)[0])
+                records, _ = self._read_records(self._options.chunk, BATCH_BYTES)
+                chunk = as_chunk(records, self._reader, self._format, self._constants)
                 return RecordBatch(
                     chunk, self._position(), records=dict(islice(self._origins(0), 1)) if chunk else None
                 )
@@ -179,20 +180,6 @@ class FileSource:
         """Yield the entries of `RecordBatch.records` for the records that were read last."""
         name = encodable(self._current.file)
         return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
-
-    def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
-        failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
-        if len(failures) == len(records):
-            return failures
-        if isinstance(self._reader, ParquetRows):
-            return [self._reader.last_rows(len(records), self._constants)]
-        readable = [record for record in records if isinstance(record, bytes)]
-        if self._format != "csv":
-            return [b"\n".join([*readable, b""]), *failures]
-        rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
-        names = list({name: None for row in rows for name in row})
-        csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
-        return [text.getvalue().encode(), *failures]
 
     def _position(self) -> Any:
         if self._current.is_at_end or self._reader is None:
@@ -310,6 +297,24 @@ class FileSource:
         self._open_next()
         self._skip_to(saved)
         return is_same
+
+
+def as_chunk(
+    records: list[bytes | Unreadable], reader: Reader | None, format: Format, constants: Mapping[str, Any]
+) -> list[bytes | Unreadable]:
+    """Return the records that were read last as one small file, followed by those that are unreadable."""
+    failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
+    if len(failures) == len(records):
+        return failures
+    if isinstance(reader, ParquetRows):
+        return [reader.last_rows(len(records), constants)]
+    readable = [record for record in records if isinstance(record, bytes)]
+    if format != "csv":
+        return [b"\n".join([*readable, b""]), *failures]
+    rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
+    names = list({name: None for row in rows for name in row})
+    csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
+    return [text.getvalue().encode(), *failures]
 
 
 def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:

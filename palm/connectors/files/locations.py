@@ -47,16 +47,23 @@ class FileInfo(NamedTuple):
         name: The file's path, relative to the deepest directory of the glob that precedes any wildcard.
         changed_at: When the file was last written or moved, in seconds since 1970, or 0 if that is unknown.
         etag: An object store's name for the content. Its times are in whole seconds, and can miss a change.
+        written_at: Like `changed_at`, but it stays the same if the file is only moved, linked or given other rights.
     """
 
     name: str
     size: int | None
     changed_at: float
     etag: str = ""
+    written_at: float = 0
 
 
 def absolute_url(path: str) -> str:
     return path if "://" in path else os.path.abspath(os.path.expanduser(path))
+
+
+def is_chained(url: str) -> bool:
+    """Whether the URL is a chain of several, such as `zip://*.csv::archive.zip`."""
+    return "::" in url and (url.partition("://")[0] if "://" in url else "") not in _UNCHAINED
 
 
 def without_secrets(url: str) -> str:
@@ -206,6 +213,11 @@ class Location:
         is_marker = self._has_buckets and info is not None and not info.get("size")
         return info is not None and (info["type"] == "directory" or is_marker and bool(self._list(path)))
 
+    def file_info(self, name: str) -> FileInfo | None:
+        """Return what `matches` would say about a file now, or None if it does not exist."""
+        info = self._info(os.path.realpath(self.root + name) if self.is_local else self.root + name + self._query)
+        return info and _file_info(name, info) or None
+
     def exists(self, name: str) -> bool:
         return self._info(self.root + name) is not None
 
@@ -354,7 +366,7 @@ def _filesystem(url: str, storage_options: Mapping[str, Any]) -> tuple[Any, str]
     """Return the filesystem of a URL, and the path in it."""
     from fsspec.core import url_to_fs
 
-    is_literal = "::" in url and (url.partition("://")[0] if "://" in url else "") in _UNCHAINED
+    is_literal = "::" in url and not is_chained(url)
     fs, path = url_to_fs(url.partition("::")[0] if is_literal else url, **storage_options)
     return fs, fs._strip_protocol(url) if is_literal else path
 
@@ -366,8 +378,8 @@ def _is_skipped(name: str, wants_hidden: bool) -> bool:
 def _file_info(name: str, info: Info) -> FileInfo:
     times = [info.get(field) for field in _TIME_FIELDS]
     seconds = [value.timestamp() if value and hasattr(value, "timestamp") else value for value in times]
-    changed_at = max((value for value in seconds if isinstance(value, int | float)), default=0)
-    return FileInfo(name, info.get("size"), changed_at, info.get("ETag") or info.get("etag") or "")
+    known = [value for value in seconds if isinstance(value, int | float)] or [0]
+    return FileInfo(name, info.get("size"), max(known), info.get("ETag") or info.get("etag") or "", known[0])
 
 
 def _codec(compression: str) -> Any:

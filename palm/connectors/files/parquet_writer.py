@@ -14,9 +14,9 @@ import pyarrow.parquet
 from palm.connectors.files.arrow_columns import ColumnSurvey, completed, to_array, written_type
 from palm.connectors.files.arrow_lines import parse_lines
 from palm.connectors.files.csv_writer import Rows
+from palm.connectors.files.line_batches import batches_of_lines, typed_batches
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import read_parquet
-from palm.connectors.files.writers import batches_of_lines, typed_batches
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE, JobTypes
@@ -108,8 +108,22 @@ class FolderSchema:
         # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
         earlier = files.read_all() if stored is None else ()
         schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
+        write_tables(content := io.BytesIO(), _written_schema(schema), tables)
+        self._change(stored, schema, files)
+        return content.getvalue()
+
+    def adopt(self, serialized: bytes, files: WrittenFiles) -> bool:
+        """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
+        stored, own = self._load(), load_schema(serialized)
+        schema = own if stored is None else _extended(stored, own)
         written = _written_schema(schema)
-        write_tables(content := io.BytesIO(), written, tables)
+        if any(field not in written for field in _written_schema(own) if not pyarrow.types.is_null(field.type)):
+            return False
+        self._change(stored, schema, files)
+        return True
+
+    def _change(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
+        written = _written_schema(schema)
         if stored is None or _has_gained_zone(stored, schema):
             files.rewrite_all(written)
         elif changed := [field.name for field in written if field not in _written_schema(stored)]:
@@ -122,12 +136,17 @@ class FolderSchema:
         if stored is None or schema != stored:
             with self._job.journal.transaction() as tx:
                 self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
-        return content.getvalue()
+
+    def load_serialized(self) -> bytes | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return self._states.load(tx, [self._key]).get(self._key)
 
     def _load(self) -> Schema | None:
-        with self._job.journal.transaction(read_only=True) as tx:
-            stored = self._states.load(tx, [self._key]).get(self._key)
-        return pyarrow.ipc.read_schema(pyarrow.py_buffer(stored)) if stored else None
+        return load_schema(stored) if (stored := self.load_serialized()) else None
+
+
+def load_schema(serialized: bytes) -> Schema:
+    return pyarrow.ipc.read_schema(pyarrow.py_buffer(serialized))
 
 
 def folder_tables(

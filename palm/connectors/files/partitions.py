@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Any, Callable, Mapping, Sequence
+from typing import Any, Callable, Iterable, Mapping, Sequence
 from urllib.parse import unquote
 
 import msgspec
@@ -24,9 +24,11 @@ class Partitions:
     the type int.
     """
 
-    def __init__(self, names: Sequence[str]) -> None:
+    def __init__(self, names: Sequence[str], text_columns: Iterable[str] = ()) -> None:
+        """`text_columns` are those that other files have shown to be text."""
         cells = {cell for name in names for cell in _cells_in(name).items()}
-        self._text_columns = {column for column, cell in cells if cell is not None and not _INTEGER.fullmatch(cell)}
+        self.text_columns = {column for column, cell in cells if cell is not None and not _INTEGER.fullmatch(cell)}
+        self.text_columns.update(text_columns)
 
     def columns_of(
         self, name: str, format: Format, options: ReadOptions, hinted_fields: Callable[[], Mapping[str, Field]]
@@ -34,7 +36,7 @@ class Partitions:
         """Return the value of each partition column for one file."""
         columns: dict[str, Any] = {}
         for column, cell in _cells_in(name).items():
-            field = Field("string" if format == "csv" or column in self._text_columns else "int64", True)
+            field = Field("string" if format == "csv" or column in self.text_columns else "int64", True)
             if column in options.types:
                 field = Field(type_of_hint(options.types[column]), True)
             elif (hinted := hinted_fields().get(column)) and hinted.type:

@@ -124,13 +124,15 @@ def _detect_format(location: Location, name: str) -> Format | None:
 
 
 class _Lines:
+    """Reads each line that is not blank as a record."""
+
     def __init__(self, text: TextFile, *, is_json: bool) -> None:
-        self._text = text
+        self.text = text
         self._is_json = is_json
 
     def read(self, count: int, size_bytes: int) -> Block:
-        while lines := self._text.read_lines(count, size_bytes):
-            numbers = self._text.last_line_numbers(len(lines))
+        while lines := self.text.read_lines(count, size_bytes):
+            numbers = self.text.last_line_numbers(len(lines))
             if payloads := self._encode_plainly(lines):
                 return Block(numbers, payloads)
             if records := self._encode_carefully(numbers, lines):
@@ -156,21 +158,21 @@ class _Lines:
         records = dict[int, bytes | Unreadable]()
         for number, line in zip(numbers, lines, strict=True):
             if len(line) > MAX_PAYLOAD_BYTES:
-                records[number] = self._text.unreadable(number, line)
+                records[number] = self.text.unreadable(number, line)
             elif (line := line.lstrip("\ufeff")).strip(BLANK):
                 try:
                     records[number] = payload = line.rstrip("\r\n").encode()
                     if self._is_json:
                         _check_json(payload)
                 except (ValueError, RecursionError) as error:
-                    records[number] = self._text.unreadable(number, line, str(error))
+                    records[number] = self.text.unreadable(number, line, str(error))
         return records
 
     def tell(self) -> Any:
-        return self._text.tell()
+        return self.text.tell()
 
     def seek(self, offset: Any) -> None:
-        self._text.seek(offset)
+        self.text.seek(offset)
 
 
 class _WholeFile:

@@ -32,7 +32,7 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
     if absent:
         return f"no live instance of {', '.join(absent)}"
     # A deploy can remove a function after the job has started. The job waits, because the next may bring it back.
-    if (denial := denial_reason(job.full_route, links)) is not None:
+    if job.spec.avoided is None and (denial := denial_reason(job.full_route, links)) is not None:
         return str(denial)
     waits_for_input = 0 if job.phase is None or job.phase.merge_requests or job.phase.origins else job.phase.absorbed
     if job.in_flight == waits_for_input and not job.source_ended:

@@ -15,7 +15,7 @@ from palm.core.kinds import KINDS
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
 from palm.core.store_data.protocol import FUNCTION as STORE
-from palm.core.text.names import BUILT_IN
+from palm.core.text.names import BUILT_IN, SPLIT
 from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
@@ -69,7 +69,9 @@ class JobStarter:
         if any(not self._links.for_server(stage.server) for stage in job.route):
             return []
         self.apply_at_most_once(job)
-        error = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
+        # No other job may call that function, or a gateway would lend its rights to anybody.
+        has_splits = job.spec.avoided is not None and job.route[0].function == SPLIT
+        error = None if has_splits else denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
         if error is None and job.spec.affinity:
             error = affinity_error(job.route[0], self._links)
         if error is not None:

@@ -13,6 +13,8 @@ BUILT_IN = frozenset({"_ping", "_stats", "_log_query"})
 """The names of the built-in functions that every server has. Built-in functions are not included in the list of
 functions that a server publishes.
 """
+SPLIT = "_split"
+"""The function that runs a split of a direct job. An instance with `--allow-files` has it, but does not list it."""
 SCHEMAS_REQUEST = b"schemas"
 """The payload that makes `_stats` return the JSON schemas of the server's functions. Older releases ignore this
 payload, and their answer has no `schemas` key.

@@ -110,10 +110,10 @@ class RealIO:
         process: Any = environment and environment.process
         is_in_server = process is not None and process.state.is_server
         was_in_server, self._is_in_server = self._is_in_server, False
+        if process is not None and not was_in_server:  # a client and its workers must see the same times
+            self.versions.set_simulated_times()
         if not (is_in_server or was_in_server):
             return
-        if not was_in_server:
-            self.versions.set_simulated_times()
         if was_in_server and self._events_left > 0:
             self._update_profiler()  # or it would follow the checks too
         if self._poller is not None:

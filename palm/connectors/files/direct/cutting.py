@@ -1,0 +1,122 @@
+"""Cuts a range of a file into pieces, so that workers can share it, or to find the row that crashes them.
+
+A piece must begin where the file's reader would begin a record. A quick scan finds such places in well-formed text.
+Wherever it is unsure, as after a stray quote mark, the reader itself finds them. Nothing is ever guessed.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from bisect import bisect_right
+from itertools import pairwise
+from math import ceil, inf
+from typing import Any
+
+from msgspec.structs import replace
+
+from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.direct.ranges import RangeReader
+from palm.connectors.files.direct.splits import FileRange, Position, Split
+from palm.connectors.files.parquet import ParquetRows
+
+SCAN_BYTES = 1 << 18
+"""How much is scanned at once. It is also the precision of the scan, and the longest record that it can pass."""
+
+NARROWING_PIECES = 64
+"""The number of pieces of a split that has crashed a worker. It is large because each round costs another crash."""
+
+_ASCII_COMPATIBLE = re.compile(r"utf-8|ascii|iso8859-\d+|cp125\d")
+"""Matches the encodings without a state, in which an ASCII byte is never part of another character."""
+
+
+def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
+    """Return up to `max_pieces` pieces of at most about `piece_bytes`, and the rest of the range."""
+    one = source.range
+    count = ceil(one.size_bytes / piece_bytes)
+    targets = [one.start.offset + one.size_bytes * number // count for number in range(1, min(count, max_pieces + 1))]
+    starts = []
+    if not source.options.chunk and piece_bytes >= 4 * SCAN_BYTES:  # only the reader knows where a chunk ends
+        is_parquet = isinstance(source.reader, ParquetRows)
+        starts = _rows_at(source, targets) if is_parquet else _scan(source, targets)
+    if not starts:
+        starts = _read_through(source, min(count, max_pieces), max_pieces * piece_bytes if count > max_pieces else inf)
+    return [Split([piece]) for piece in _pieces(one, starts)]
+
+
+def narrow(source: RangeReader) -> list[Split]:
+    """Return the pieces of a range that may have crashed a worker."""
+    pieces = _pieces(source.range, _read_through(source, NARROWING_PIECES, inf))
+    return [
+        Split([piece], is_suspect=True, is_single=len(pieces) == 1 or piece.stop_line == piece.start.line + 1)
+        for piece in pieces
+    ]
+
+
+def _pieces(one: FileRange, starts: list[Position]) -> list[FileRange]:
+    bounds = [one.start, *{start.line: start for start in starts}.values()]
+    pieces = [
+        replace(one, start=start, stop_line=stop.line, stop_offset=stop.offset) for start, stop in pairwise(bounds)
+    ]
+    return [*pieces, replace(one, start=bounds[-1])]
+
+
+def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Position]:
+    """Divide the first `max_bytes` into `count` pieces of equally many lines. Returns where the later pieces and the
+    rest begin.
+    """
+    one, anchors, rest = source.range, list[Position](), []
+    last_line = messages = 0
+    for rows in source.blocks():
+        position = rows.position_of(0)
+        if anchors and position.offset - one.start.offset >= max_bytes:
+            rest = [position]
+            break
+        anchors.append(position)
+        last_line, messages = rows.lines[-1], messages + len(set(rows.lines))
+    count, starts = min(count, messages), []
+    size_bytes = (rest[0].offset if rest else one.stop_offset) - one.start.offset
+    for number in range(1, count):
+        line = anchors[0].line + (last_line + 1 - anchors[0].line) * number // count
+        anchor = anchors[bisect_right(anchors, line, key=lambda anchor: anchor.line) - 1]
+        starts.append(Position(line, anchor.mark, one.start.offset + size_bytes * number // count))
+    return starts + rest
+
+
+def _rows_at(source: RangeReader, targets: list[int]) -> list[Position]:
+    one, reader = source.range, source.reader
+    assert isinstance(reader, ParquetRows), "any row of a Parquet file can begin a piece"
+    first = max(1, one.start.line)
+    rows = (one.stop_line or reader.row_count + 1) - first
+    lines = {first + rows * (offset - one.start.offset) // one.size_bytes: offset for offset in targets}
+    return [Position(line, line - 1, offset) for line, offset in lines.items() if line > first]
+
+
+def _scan(source: RangeReader, targets: list[int]) -> list[Position]:
+    """Return the first start of a record after each offset, for as far as the text is certainly well-formed."""
+    one = source.range
+    reader: Any = source.reader  # all other readers of text have a `TextFile` too
+    delimiter = reader.delimiter if isinstance(reader, CsvRows) else ""
+    mark = reader.tell()
+    is_plain = _ASCII_COMPATIBLE.fullmatch(codecs.lookup(reader.text.encoding).name) and delimiter.isascii()
+    if not (is_plain and mark) or (offset := int(mark[1], 16)) >= 2**64:  # such an offset has the decoder's state
+        return []
+    edge = re.escape(delimiter.encode())
+    # No group is possessive, because Python before 3.11.5 would end such a match inside a failed repetition.
+    quoted_cell = rb'(?<![^%b\n])(?:"[^"]*+")+(?![^%b\r\n])' % (edge, edge)
+    match_records = re.compile(rb'(?:[^"\n]*+(?:%b[^"\n]*+)*\n)*' % quoted_cell).match
+    lines, starts = mark[0], list[Position]()
+    with source.location.open_for_reading(one.file) as file:
+        file.seek(offset)
+        block = b""
+        while len(starts) < len(targets):
+            block += file.read(SCAN_BYTES - len(block))
+            has_quotes = delimiter and b'"' in block
+            end = match.end() if has_quotes and (match := match_records(block)) else block.rfind(b"\n") + 1
+            has_lone_return = block.count(b"\r", 0, end) != block.count(b"\r\n", 0, end)  # which may end a line
+            lines, offset, block = lines + block.count(b"\n", 0, end), offset + end, block[end:]
+            if not end or has_lone_return or offset >= one.stop_offset or lines + 1 >= (one.stop_line or inf):
+                break
+            if offset >= targets[len(starts)] and lines >= one.start.line:
+                starts.append(Position(lines + 1, [lines, hex(offset)], offset))
+    return starts

@@ -1,0 +1,319 @@
+"""`DirectFiles`, the source of a direct job. It sends splits to the workers, and commits and publishes their answers.
+
+The job's journal has no rows but the failed ones, which are retried as ordinary messages. Its state is the splits that
+are left. One commit replaces a split with the rest of it, and adds its counts, failures and files. The files are then
+published by the job's reader thread, which has nothing else to read.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import deque
+from dataclasses import dataclass, field, fields
+from functools import partial
+from itertools import count
+from math import ceil
+from typing import Any, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from palm import errors
+from palm.connectors.files.connector import Files
+from palm.connectors.files.direct.plan import MAX_SPLIT_BYTES, MIN_SPLIT_BYTES, Change, Plan, grouped
+from palm.connectors.files.direct.splits import Answer, Problem, Request, Split, Target, WrittenFile, encode_options
+from palm.connectors.files.file_sink import FileSink
+from palm.connectors.files.locations import Location
+from palm.core.kinds import kind_named
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.core.message import Instance, Peer
+from palm.core.route import Branching, Route, Stage
+from palm.core.text.names import SPLIT
+from palm.errors import BadRequest, ConnectorError, DeadLettered, PalmError
+from palm.messaging.core import ClientCore
+from palm.messaging.jobs.runner import JobRunner, MessageMetadata
+from palm.named_jobs.connector import Batch, JobContext
+from palm.named_jobs.jobs import DIRECT_PREFIX
+from palm.named_jobs.progress import Ending, Inputs
+from palm.named_jobs.sender import Segment, SendOptions
+from palm.named_jobs.sender_context import SenderContext, SplitSource
+from palm.payloads.column_types import kind_of, scalars_in
+
+RUN_S = 10.0
+"""How long a worker runs a split before it answers. This bounds lost work, and lets idle workers share the rest."""
+
+FIRST_RUN_S = 1.0
+"""The same for a split whose results must settle the schema of a Parquet folder before any other runs."""
+
+MIN_RUN_S = 0.5
+"""No split is cut into pieces that would be quicker than this."""
+
+AVOID_S = 30.0
+"""How long a worker that could not reach the files gets no splits."""
+
+REPORT_INTERVAL_S = 1.0
+
+log = logging.getLogger("palm.client.progress")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SplitOptions(SendOptions):
+    avoided: set[Peer] = field(default_factory=set)
+
+    def create_runner(
+        self, core: ClientCore, payloads: Any, route: Route, metadata: MessageMetadata | None = None
+    ) -> JobRunner:
+        runner = SendOptions.create_runner(self, core, payloads, route, metadata)
+        runner.spec.avoided, runner.encoder.max_bytes = self.avoided, PAYLOAD_CEILING_BYTES
+        return runner
+
+
+class DirectFiles(SplitSource):
+    """Raises BadRequest if the job cannot run directly."""
+
+    _plan: Plan
+    _location: Location
+    _report_at: float
+
+    def __init__(self, source: Any, route: Route, sinks: Sequence[Any]) -> None:
+        for connector in (source, *sinks):
+            if not isinstance(connector, Files):
+                raise _refusal(f"reads and writes only Files, and not {type(connector).__name__}")
+        if isinstance(route, Branching) or any(stage.server != route[0].server for stage in route):
+            raise _refusal("runs on one server, without branches", "run a job for each server")
+        if builtin := next((stage for stage in route if stage.function.startswith("_")), None):
+            raise _refusal(f"cannot call {builtin}")
+        self._source: Files = source
+        self._route, self._sinks = route, list[Files](sinks)
+        self._read_options = encode_options(source._options)
+
+    def describe(self) -> str:
+        return DIRECT_PREFIX + self._source.describe()  # so an earlier release raises JobChanged
+
+    def start(self, context: SenderContext, options: SendOptions, instance: Instance) -> None:
+        kind = kind_named(instance.class_name)
+        if not kind.runs_directly or instance.every:
+            raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name}{' with every' * bool(instance.every)}")
+        if kind.maps and (not self._sinks or len(self._route) > 1):
+            raise _refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
+        self._context, self._shared, self._is_reducing = context, context.shared, kind.maps
+        self._deadline_s = options.deadline
+        values: dict[str, Any] = {field.name: getattr(options, field.name) for field in fields(options)}
+        values["deadline"] = None  # it applies to each row
+        self._options = _SplitOptions(**values)
+        self._workers: set[str] = set()
+        self._problems: dict[str, tuple[Problem, float]] = {}
+        self._queue: deque[bytes] = deque()
+        """The keys of the splits that have not been sent, the next one first."""
+        self._in_flight: dict[int, bytes] = {}
+        self._sequences = count()
+        self._bytes_per_s = 0.0
+        self._is_started = self._is_probing = False
+
+    def open(self, job: JobContext) -> None:
+        self._job = job
+
+    def ack(self, position: Any) -> None:
+        """Do nothing, because files need no acknowledgement."""
+
+    # -- the reader's thread ------------------------------------------------------------------------------------------
+
+    def read(self, position: Any) -> Batch | None:
+        """Publish the files that have been committed. Returns no rows, and None once the job is done."""
+        shared = self._shared
+        if not self._is_started:
+            self._begin()
+        plan = self._plan
+        shared.wait(lambda: plan.unpublished or not plan.splits, REPORT_INTERVAL_S)
+        with shared.changed:
+            unpublished, is_idle = dict(plan.unpublished), not plan.splits
+        if unpublished or is_idle:
+            shared.flush()
+        for files in unpublished.values():
+            for file in files:
+                self._file_sinks[file.sink].publish(file.name, file.id)
+        if unpublished:
+            plan.commit(Change(published=list(unpublished)))
+        self._count_workers()
+        if is_idle and not (self._is_reducing and self._start_merging()):
+            shared.flush()  # the sinks delete the hidden directory next
+            failed_keys = self._context.read(plan.load_failed_keys) if self._is_reducing else []
+            shared.late_error = failed_keys[0][1] if failed_keys else None
+            return None
+        if time.monotonic() >= self._report_at:
+            self._report_at = time.monotonic() + REPORT_INTERVAL_S
+            log.info("%s rows, %d%% of the input", f"{plan.rows:,}", 100 * plan.share_done)
+        return Batch((), position)
+
+    def _begin(self) -> None:
+        shared, types = self._shared, self._shared.types
+        self._is_started, self._report_at = True, time.monotonic() + REPORT_INTERVAL_S
+        self._file_sinks: list[FileSink] = [sink._sink for sink in self._sinks if sink._sink is not None]
+        self._count_workers()
+        if types.payload() is None:
+            raise _refusal(f"needs a server in Python, and {self._route[0].server!r} does not describe its functions")
+        if not self._workers:
+            raise BadRequest(
+                f"no instance of {self._route[0].server!r} may read and write files: start it with `palm run "
+                "--allow-files PATH` (a release after 0.6.0), or omit direct=True"
+            )
+        self._source.open(self._job)
+        self._location = self._source._locate(is_output=False)
+        self._source._check_sinks(self._location)
+        self._plan = Plan(self._context, self._location, len(self._workers))
+        self._queue += self._plan.splits
+        self._schemas = [sink.stored_schema() for sink in self._file_sinks]
+        declared = set(map(kind_of, scalars_in(types.declared_columns())))
+        is_open = types.has_untyped_results() or not declared.isdisjoint(("decimal", "timestamp"))
+        self._is_probing = is_open and any(
+            sink.is_parquet_folder and not schema for sink, schema in zip(self._file_sinks, self._schemas, strict=True)
+        )
+        shared.spawn("sender", self._send)
+
+    def _start_merging(self) -> bool:
+        """Queue the second round of a map-reduce, unless it has been queued before."""
+        keys = self._plan.add_merges(len(self._workers))
+        with self._shared.changed:
+            self._queue += keys
+            self._shared.changed.notify_all()
+        return bool(keys)
+
+    def _count_workers(self) -> None:
+        core, server = self._shared.core, self._route[0].server
+        engine = core.run_steps(core.connect)
+        links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
+        workers = {
+            link.instance.peer
+            for link in links
+            if link.instance.server == server and link.instance.runs_splits and not link.draining
+        }
+        with self._shared.changed:
+            self._workers = set(workers)
+            for peer, (_, since) in list(self._problems.items()):
+                if time.monotonic() - since >= AVOID_S:
+                    del self._problems[peer]
+                    self._options.avoided.discard(Peer(peer))
+            self._shared.changed.notify_all()
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def _send(self) -> None:
+        if (first := self._next_inputs()) is not None:
+            route = (Stage(self._route[0].server, SPLIT),)
+            segment = Segment(self._shared, route, self._options, first, self._next_inputs, sends_records=False)
+            segment.run(self._on_endings)
+
+    def _next_inputs(self) -> Inputs | None:
+        """Wait until a worker is free, and return the next split. Splits stay here until then, because the size that
+        suits one depends on how many are left.
+        """
+        shared = self._shared
+
+        def is_ready() -> bool:
+            room = 1 if self._is_probing else max(1, len(self._workers - self._problems.keys()))
+            return shared.has_all_inputs or bool(self._queue) and len(self._in_flight) < room
+
+        with shared.changed:
+            shared.wait(is_ready)
+            if not self._queue:
+                return None
+            key, sequence = self._queue.popleft(), next(self._sequences)
+            self._in_flight[sequence] = key
+            request = self._request_for(self._plan.splits[key])
+        return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
+
+    def _piece_bytes(self) -> int:
+        """Return the size of a split that is one worker's share of the rest, within limits."""
+        share = ceil(self._plan.left_bytes / max(1, len(self._workers)))
+        return min(MAX_SPLIT_BYTES, max(share, ceil(self._bytes_per_s * MIN_RUN_S) or MIN_SPLIT_BYTES))
+
+    def _request_for(self, split: Split) -> Request:
+        piece_bytes = self._piece_bytes()
+        is_large = len(split.ranges) == 1 and split.size_bytes > 1.5 * piece_bytes and not split.is_suspect
+        targets = [
+            Target(files._url, files.describe(), sink.scratch, sink.format, *sink.csv_options, schema)
+            for files, sink, schema in zip(self._sinks, self._file_sinks, self._schemas, strict=True)
+        ]
+        return Request(
+            split=split,
+            prefix=self._shared.prefix,
+            functions=[stage.function for stage in self._route],
+            url=self._source._url,
+            options=self._read_options,
+            text_columns=self._plan.text_columns,
+            types=self._shared.types.dump(),
+            targets=targets,
+            deadline_s=self._deadline_s,
+            max_payload_bytes=self._shared.core.max_payload_bytes,
+            run_s=FIRST_RUN_S if self._is_probing else RUN_S,
+            piece_bytes=piece_bytes if is_large else 0,
+            max_pieces=max(2, len(self._workers)),
+            slices=self._plan.slices_of(split.partitions),
+        )
+
+    # -- answers ------------------------------------------------------------------------------------------------------
+
+    def _on_endings(self, _: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
+        for sequence, ending in zip(sequences, endings, strict=True):
+            key = self._in_flight[sequence]
+            keys = self._on_ending(key, self._plan.splits[key], ending)
+            with self._shared.changed:
+                del self._in_flight[sequence]
+                self._queue.extendleft(reversed(keys))
+                self._shared.changed.notify_all()
+
+    def _on_ending(self, key: bytes, split: Split, ending: Ending) -> list[bytes]:
+        """Commit the end of an attempt, and return the keys of the splits to send next."""
+        if isinstance(ending, DeadLettered) and not split.evidence:
+            evidence = str(ending).partition("(")[2].removesuffix(")")
+            return self._plan.commit(Change(key, [replace(split, evidence=evidence)]))
+        if isinstance(ending, PalmError):
+            raise ending
+        answer = msgspec.msgpack.decode(ending, type=Answer)  # type: ignore[arg-type]  # a split has one result
+        if answer.problem is not None:
+            self._on_problem(answer.peer, answer.problem)
+            return [key]
+        if not all(map(self._accepts, reversed(answer.files))):
+            return [key]
+        rest = answer.rest
+        if answer.ran_s and split.ranges:
+            done_bytes = split.size_bytes - sum(one.size_bytes for one in rest)
+            self._bytes_per_s = self._bytes_per_s if split.is_suspect else max(1, done_bytes) / answer.ran_s
+            rest = [part for one in rest for part in grouped(one, self._piece_bytes())]
+        if answer.ran_s and (answer.files or answer.delivered and not self._is_reducing):
+            self._is_probing = False
+        self._shared.types.add_dumped(answer.types)
+        return self._plan.commit(Change(key, rest, answer))
+
+    def _on_problem(self, peer: str, problem: Problem) -> None:
+        """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
+        if problem.error_class == "JobChanged":
+            self._plan.check_files()
+        self._count_workers()
+        with self._shared.changed:
+            self._problems[peer] = problem, time.monotonic()
+            self._options.avoided.add(Peer(peer))
+            is_hopeless = not problem.is_local or self._workers <= self._problems.keys()
+        if is_hopeless:
+            error_class = errors.Forbidden if problem.error_class == "Forbidden" else ConnectorError
+            raise error_class(problem.text)
+        self._shared.warn(f"the worker {peer} gets no splits for now: {problem.text}")
+
+    def _accepts(self, file: WrittenFile) -> bool:
+        """Check a file before its commit. Returns False if another split has given the folder a different schema."""
+        sink = self._file_sinks[file.sink]
+        if os.path.basename(file.name) != file.name or not sink.has_attempt(file.name):
+            self._shared.transact(self._shared.check_owner, read_only=True)
+            raise ConnectorError(f"a worker's file {file.name!r:.80} is missing from {self._sinks[file.sink]}")
+        if file.schema is None or file.schema == self._schemas[file.sink]:
+            return True
+        self._shared.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
+        is_accepted = self._shared.retry(partial(sink.adopt_schema, file.schema))
+        self._schemas[file.sink] = self._shared.retry(sink.stored_schema)
+        return is_accepted
+
+
+def _refusal(reason: str, remedy: str = "") -> BadRequest:
+    return BadRequest(f"a direct job {reason}: {f'{remedy}, or ' if remedy else ''}omit direct=True")

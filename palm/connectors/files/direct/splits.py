@@ -1,0 +1,221 @@
+"""The requests that the client of a direct job sends to workers, and their answers. All are encoded as MessagePack.
+
+The journal stores splits, files and tables in the same form, so a change to these is a change to its schema.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import fields
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from msgspec import Struct
+
+from palm.connectors.files.locations import FileInfo
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.errors import BadRequest
+
+_CLASSES: tuple[Any, ...] = (bool, int, float, str, bytes, dict, list, Decimal, UUID, date, datetime, time, timedelta)
+_COLUMN_TYPES = {cls.__name__: cls for cls in _CLASSES} | {f"{cls.__name__} | None": cls | None for cls in _CLASSES}
+"""The values of `types=` that can be sent by name. Pickle would let a client run any code in a worker."""
+
+
+class Position(Struct, frozen=True):
+    """The place in a file from which its messages are read.
+
+    Attributes:
+        line: The messages that begin before this line are left out. In a Parquet file, it is the number of a row.
+        mark: The reader's offset at or before that line, or None to read from the beginning.
+        offset: Roughly how many bytes precede the line. It serves only to balance the work and to show progress.
+    """
+
+    line: int = 0
+    mark: Any = None
+    offset: int = 0
+
+
+class FileRange(Struct, frozen=True):
+    """The messages of one file from `start` up to `stop_line`, or to the end if that is None.
+
+    Attributes:
+        number: The file's index in the job's input.
+        name: The file's name, as bytes because it need not be valid Unicode.
+        done: The lines in the range that an earlier split has finished out of order.
+    """
+
+    number: int
+    name: bytes
+    version: str
+    stop_offset: int
+    start: Position = Position()
+    stop_line: int | None = None
+    done: list[int] = []
+
+    @property
+    def file(self) -> str:
+        return os.fsdecode(self.name)
+
+    @property
+    def size_bytes(self) -> int:
+        return max(1, self.stop_offset - self.start.offset)
+
+
+class Split(Struct, frozen=True):
+    """One message of a direct job: ranges of the input, or the partitions of a map-reduce that are to be merged.
+
+    Attributes:
+        is_suspect: Whether it is a part of a split that has crashed workers.
+        is_single: Whether it is such a part with only one message, and so cannot be narrowed down.
+        evidence: The reason, if delivery has given the split up. The worker must then not call the function.
+    """
+
+    ranges: list[FileRange] = []
+    partitions: list[int] = []
+    is_suspect: bool = False
+    is_single: bool = False
+    evidence: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(one.size_bytes for one in self.ranges)
+
+
+class Target(Struct, frozen=True):
+    """A sink, as far as a worker needs to know it. `schema` is that of a Parquet folder, once it has one."""
+
+    url: str
+    description: str
+    scratch: str
+    format: Format
+    delimiter: str
+    spreadsheet: bool
+    schema: bytes | None
+
+
+class Slice(Struct, frozen=True, array_like=True):
+    """One partition of a table, in a file of the hidden directory."""
+
+    name: str
+    start: int
+    stop: int
+    digest: bytes
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """A split, and everything else that a worker needs to run it.
+
+    Attributes:
+        prefix: The text with which the ids of the job's messages begin.
+        functions: The functions of the route.
+        options: The result of `encode_options`.
+        text_columns: See `Partitions`.
+        types: The result of `JobTypes.dump`.
+        run_s: The time after which the worker answers with the rest of the split.
+        piece_bytes: Unless it is 0, the worker only cuts up to `max_pieces` of this size off the split.
+        slices: For each table, in the order of the input, its slices for the split's partitions.
+    """
+
+    split: Split
+    prefix: str
+    functions: list[str]
+    url: str
+    options: dict[str, Any]
+    text_columns: set[str]
+    types: bytes
+    targets: list[Target]
+    deadline_s: float | None
+    max_payload_bytes: int
+    run_s: float
+    piece_bytes: int
+    max_pieces: int
+    slices: list[list[Slice]]
+
+
+class Failed(Struct, frozen=True):
+    """The outcome of a message that ended without a result: its `Status`, and its encoded `Failure` if it has one."""
+
+    status: int
+    failure: bytes
+
+
+class Rejected(Struct, frozen=True):
+    """The outcome of a message whose results some sinks have rejected, with the reason of each by its index."""
+
+    reasons: dict[int, str]
+
+
+class FailedRow(Struct, frozen=True):
+    """A row that the journal must store, or a key of a map-reduce if `file` is None. It has one of the three causes."""
+
+    id: str
+    file: str | None
+    line: int | None
+    payload: bytes
+    unreadable: str | None = None
+    failed: Failed | None = None
+    rejected: Rejected | None = None
+
+
+class WrittenFile(Struct, frozen=True):
+    """A file in the hidden directory of a sink. `id` replaces `{id}` in its final name."""
+
+    sink: int
+    name: str
+    id: str
+    schema: bytes | None = None
+
+
+class WrittenTable(Struct, frozen=True):
+    """A table of a map-reduce, with a slice for each partition. Tables sort by `id` in the order of the input."""
+
+    id: str
+    slices: list[Slice]
+
+
+class Problem(Struct, frozen=True):
+    """The reason why a worker could not run a split. If `is_local`, another worker may be able to."""
+
+    error_class: str
+    text: str
+    is_local: bool
+
+
+class Answer(Struct, kw_only=True):
+    """The result of one attempt at a split. `rest` replaces the split, and `ran_s` is 0 if it was only cut."""
+
+    peer: str = ""
+    problem: Problem | None = None
+    delivered: int = 0
+    failures: list[FailedRow] = []
+    files: list[WrittenFile] = []
+    tables: list[WrittenTable] = []
+    rest: list[Split] = []
+    types: bytes = b"[null,null]"
+    ran_s: float = 0
+
+
+def version_of(file: FileInfo) -> str:
+    # An object store's listing can have more precise times than its answer about one object.
+    return f"{file.size} bytes, {file.etag or file.written_at}"
+
+
+def encode_options(options: ReadOptions) -> dict[str, Any]:
+    """Raises BadRequest if a column has a type that a worker would not know."""
+    names = {cls: name for name, cls in _COLUMN_TYPES.items()}
+    for column, cls in options.types.items():
+        if cls not in names:
+            raise BadRequest(
+                f"a direct job cannot send the type {cls!r} of the column {column!r} to its workers: declare it in the "
+                "function's type hint instead of types=, or omit direct=True"
+            )
+    values = {field.name: getattr(options, field.name) for field in fields(options)}
+    return values | {"types": {column: names[cls] for column, cls in options.types.items()}}
+
+
+def decode_options(values: dict[str, Any]) -> ReadOptions:
+    types = {column: _COLUMN_TYPES[name] for column, name in values["types"].items()}
+    arguments: dict[str, Any] = values | {"types": types}
+    return ReadOptions(**arguments)

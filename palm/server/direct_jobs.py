@@ -1,0 +1,17 @@
+"""Lets an instance that was started with `--allow-files` run the splits of direct jobs."""
+
+from __future__ import annotations
+
+from palm.core.text.names import SPLIT
+from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.function_stats import FunctionStats
+from palm.runtime.user_code.process_context import ProcessContext
+
+
+def serve_splits(instance: ServerInstance, context: ProcessContext) -> None:
+    """Call this function before the instance starts."""
+    if instance.settings.allow_files:
+        from palm.connectors.files.direct.worker import SplitQueue  # imported late, because most servers use no files
+
+        instance.invoker.stats_of[SPLIT] = FunctionStats()
+        instance.invoker.queues[SPLIT] = SplitQueue(instance, context.world("files").create_signal)

@@ -1,0 +1,66 @@
+"""However a file is cut, its pieces together have exactly the messages of the whole file."""
+
+from __future__ import annotations
+
+import csv
+import io
+from contextlib import ExitStack
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from palm.connectors.files.direct import cutting, ranges
+from palm.connectors.files.direct.splits import FileRange, encode_options, version_of
+from palm.connectors.files.locations import Location
+from palm.connectors.files.read_options import ReadOptions
+from palm.named_jobs.job_types import JobTypes
+from tests.support.examples_from_seeds import random_examples
+from tests.support.rare_states import reach
+
+CELLS = ["tea", "café", "a, b", 'say "hi"', "two\nlines", '1,2\n"3",4', "", "\r\n", "\r", "日本"]
+DAMAGE = ['1,"open\n', '2,5" pipe\n', "few\n", "\n", "a\rb\n", '3,"x"y\n', '\ufeff"4\n",5\n', '5, "a\nb"\n']
+
+
+def generate_text(rng):
+    text, cells = io.StringIO(), rng.sample(CELLS, rng.choice([1, 3, len(CELLS)]))
+    writer = csv.writer(text, delimiter=rng.choice(",;\t"), lineterminator=rng.choice(["\n", "\r\n"]))
+    writer.writerow(["id", "note"])
+    damage = rng.choice([0, 0, 0.03])
+    for id in range(rng.choice([1, 30, 120])):
+        text.write(rng.choice(DAMAGE)) if id and rng.random() < damage else writer.writerow([id, rng.choice(cells)])
+    return text.getvalue().encode(rng.choice(["utf-8", "utf-8", "utf-8-sig", "utf-16"])), writer.dialect.delimiter
+
+
+@pytest.mark.reaches("cut by the scan", "cut by the reader")
+@random_examples(40)
+def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
+    rng = Random(seed)
+    content, delimiter = generate_text(rng)
+    (path := tmp_path_factory.getbasetemp() / f"cut{rng.choice(['.csv', '.csv', '.txt'])}").write_bytes(content)
+    options = encode_options(ReadOptions(delimiter=delimiter, chunk=rng.choice([None, None, 4])))
+    request = SimpleNamespace(options=options, prefix="", text_columns=(), max_payload_bytes=1 << 20)
+    location = Location(str(path), {})
+
+    def read(one):
+        blocks = ranges.RangeReader(location, one, request, JobTypes(), stack).blocks(as_columns=rng.random() < 0.5)
+        return [(rows.id_of(index), rows.records[index]) for rows in blocks for index in range(len(rows.lines))]
+
+    def divide(one, depth):
+        source = ranges.RangeReader(location, one, request, JobTypes(), stack)
+        splits = cutting.narrow(source) if rng.random() < 0.1 else cutting.cut(source, rng.choice([40, 160, 300]), 3)
+        pieces = [piece for split in splits for piece in split.ranges]
+        return [part for piece in pieces for part in (divide(piece, depth - 1) if depth else [piece])]
+
+    def noting(name, state):
+        function = getattr(cutting, name)
+        patch.setattr(cutting, name, lambda *arguments: (found := function(*arguments)) and (reach(state) or found))
+
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
+        patch.setattr(cutting, "SCAN_BYTES", 40)
+        patch.setattr(cutting, "NARROWING_PIECES", 5)
+        patch.setattr(ranges, "BLOCK_ROWS", rng.choice([3, 50]))
+        noting("_scan", "cut by the scan")
+        noting("_read_through", "cut by the reader")
+        whole = FileRange(0, path.name.encode(), version_of(location.file_info(path.name)), len(content))
+        assert [message for piece in divide(whole, 2) for message in read(piece)] == read(whole)

@@ -1,0 +1,274 @@
+"""What is particular to direct jobs: permissions, refusals, progress and sharing the work."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from enum import Enum
+from pathlib import Path
+
+import pytest
+
+import palm
+from palm import ConnectorError, Files, Forbidden, JobChanged, Table
+from palm.connectors.files.direct.allowed import AllowedFiles
+from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
+from tests.connectors import direct_servers as servers
+from tests.connectors.direct_servers import Order, Shop, Totals
+from tests.released.test_together import released, releases_from  # noqa: F401  # a fixture
+from tests.support.cluster import cluster
+from tests.support.cluster import palm as run_palm
+
+
+def write_orders(path, count, quantity=lambda id: 1, customer=lambda id: f"c{id % 7}"):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    rows = (f"{id},{customer(id)},{quantity(id)},0.5,tea\n" for id in range(count))
+    path.write_text("id,customer,quantity,price,note\n" + "".join(rows))
+    return Files(path)
+
+
+def rows_in(folder):
+    return [json.loads(line) for file in sorted(Path(folder).glob("*.jsonl")) for line in file.read_text().splitlines()]
+
+
+@pytest.fixture
+def job(sim):
+    """Returns a function that runs a direct job from `in.csv` to the folder `out`."""
+
+    def run(route="shop.bill", source=None, **options):
+        options.setdefault("into", Files(sim.folder / "out/{id}.jsonl"))
+        return client.run("job", source or Files(sim.folder / "in.csv"), route, direct=True, **options)
+
+    write_orders(sim.folder / "in.csv", 20)
+    run.client = client = sim.client()
+    return run
+
+
+# -- permissions -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "{folder}/shop2/a.csv",
+        "{folder}/shop/../secret.csv",
+        "{folder}/shop/link.csv",
+        "file://{folder}/secret.csv",
+        "zip://*.csv::{folder}/secret.zip",
+        "simplecache::{folder}/shop/a.csv",
+        "memory://shop2/a.csv",
+        "memory://shop/../secret.csv",
+        "memory://shop/%2e%2e/secret.csv",
+    ],
+)
+def test_path_outside_the_allowed_ones_is_refused(tmp_path, url):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/link.csv").symlink_to(tmp_path / "secret.csv")
+    allowed = AllowedFiles([f"{tmp_path}/shop", "memory://shop/"])
+    with pytest.raises(Forbidden, match="--allow-files"):
+        allowed.locate(url.format(folder=tmp_path))
+
+
+@pytest.mark.parametrize("root", ["{folder}/shop", "memory://shop"])
+def test_name_in_a_split_cannot_leave_the_allowed_directory(tmp_path, root):
+    allowed = AllowedFiles([root := root.format(folder=tmp_path)])
+    location = allowed.locate(url := f"{root}/*.csv")
+    allowed.check_name(url, location, "a.csv")
+    with pytest.raises(Forbidden):
+        allowed.check_name(url, location, "../secret.csv")
+
+
+def test_linked_input_and_output_outside_the_allowed_directory_are_refused(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder / "in"])
+    (sim.folder / "in").mkdir()
+    (sim.folder / "in/link.csv").symlink_to(sim.folder / "in.csv")
+    with pytest.raises(Forbidden, match=r"link\.csv is outside"):
+        job(source=Files(sim.folder / "in"), into=None)
+    write_orders(sim.folder / "in/a.csv", 3)
+    with pytest.raises(Forbidden, match=r"out/\{id\}\.jsonl is outside"):
+        job(source=Files(sim.folder / "in/a.csv"))
+    assert sim.count("handling") == 0
+
+
+def test_no_other_message_can_call_the_function_for_splits(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    with pytest.raises(NoSuchFunction):
+        job.client.call("shop._split", b"")
+    with pytest.raises(NoSuchFunction):
+        job.client.run("other", [b""], "shop._split")
+
+
+def test_workers_without_the_flag_or_the_files_get_no_rows(sim, job):
+    write_orders(sim.folder / "in.csv", 300)
+    [old, wrong, _] = sim.serve(Shop, name="shop", instances=3, allow_files=[sim.folder])
+    sim.run(1)
+    wrong.serving.invoker.queues["_split"].allowed = AllowedFiles(["/elsewhere"])
+    old.serving.invoker.queues["_split"].allowed = AllowedFiles(["/elsewhere"])
+    assert job().ledger.delivered == len(rows_in(sim.folder / "out")) == 300
+    assert sim.count("handling", who="shop[2]") == 300
+
+
+def test_job_stops_if_no_worker_sees_the_hidden_directory(sim, job):
+    sim.serve(Shop, name="shop", instances=2, allow_files=[sim.folder], service_s=0.1)
+    sim.at(1, lambda: [marker.unlink() for marker in sim.folder.glob("out/.palm-*/opened")])
+    with pytest.raises(ConnectorError, match="use a disk or bucket that they share"):
+        job()
+    assert job().ledger.delivered == len(rows_in(sim.folder / "out")) == 20
+
+
+# -- refusals ----------------------------------------------------------------------------------------------------------
+
+
+class Sum(palm.ReduceServer):
+    def add(self, one: int, other: int) -> int:
+        return one + other
+
+
+class Last(palm.SinkServer):
+    def keep(self, order: Order) -> Order:
+        return order
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"source": [1]}, "only Files"),
+        ({"into": Table("orders")}, "only Files, and not Table"),
+        ({"route": ["shop.items", "last.keep"]}, "one server"),
+        ({"route": "last.keep"}, "SinkServer"),
+        ({"route": "sum.add"}, "ReduceServer"),
+        ({"route": "totals.join", "into": None}, "pass into="),
+        ({"route": "closed.bill"}, "--allow-files"),
+        ({"source": Files("in.csv", types={"note": Enum("Note", "tea")})}, "type hint"),
+    ],
+)
+def test_job_that_cannot_run_directly_is_refused_before_its_first_row(sim, job, options, reason):
+    for name, server in {"shop": Shop, "last": Last, "sum": Sum, "totals": Totals}.items():
+        sim.serve(server, name=name, allow_files=[sim.folder])
+    sim.serve(Shop, name="closed")
+    with pytest.raises(BadRequest, match=f"{reason}.*omit direct=True"):
+        job(**options)
+    assert sim.count("handling") == 0
+
+
+def test_failure_names_its_line_and_successful_outcomes_are_not_kept(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    write_orders(sim.folder / "in.csv", 20, lambda id: servers.RAISES if id == 4 else 1)
+    [failure] = (run := job()).failures()
+    assert failure.id.endswith(":in.csv:6") and json.loads(failure.payload)["id"] == 4
+    with pytest.raises(BadRequest, match="keeps no successful outcomes"):
+        next(run.outcomes())
+    with pytest.raises(JobChanged):
+        job.client.run("job", Files(sim.folder / "in.csv"), "shop.bill", into=Files(sim.folder / "out/{id}.jsonl"))
+
+
+def test_file_that_changes_during_the_job_stops_it(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=1)
+    sim.at(15, lambda: write_orders(sim.folder / "in.csv", 21))
+    for _ in range(2):
+        with pytest.raises(JobChanged, match=r"in\.csv in .* has changed"):
+            job()
+
+
+def test_map_reduce_keeps_other_keys_and_refuses_a_retry(sim, job):
+    sim.serve(Totals, name="totals", instances=2, allow_files=[sim.folder])
+    write_orders(sim.folder / "in.csv", 4, customer=["a", "broken", "a", "c0"].__getitem__)
+    with pytest.raises(HandlerFailed, match="no total"):
+        job("totals.finished")
+    assert rows_in(sim.folder / "out") == [{"customer": "a", "ids": "0,2,"}]
+    [failure] = job.client.named_jobs.failures("job")
+    assert "broken" in str(failure.error)
+    with pytest.raises(BadRequest, match="cannot be retried"):
+        job.client.named_jobs.retry("job")
+
+
+def test_table_that_has_been_changed_is_not_read(sim, job):
+    sim.serve(Totals, name="totals", allow_files=[sim.folder], service_s=1)
+    sim.at(15, lambda: [file.write_bytes(file.read_bytes()[::-1]) for file in sim.folder.glob("out/.palm-*/*.attempt")])
+    with pytest.raises(ConnectorError, match="has changed since a worker wrote it"):
+        job("totals.join")
+
+
+# -- sharing the work --------------------------------------------------------------------------------------------------
+
+
+def test_slow_function_keeps_eight_workers_busy_and_ids_follow_the_lines(sim, job):
+    sim.serve(Shop, name="shop", instances=8, allow_files=[sim.folder], service_s=1)
+    write_orders(sim.folder / "in.csv", 640)
+    shares = []
+    for second in 25, 45, 65:
+        sim.at(second, lambda: shares.append(job.client.named_jobs.info("job").share_done))
+    job("shop.slow")
+    assert sim.now < 1.25 * 640 / 8
+    assert 0 < shares[0] < shares[1] < shares[2] < 1 == job.client.named_jobs.info("job").share_done
+    assert Counter(int(row["place"].rpartition(":")[2]) - row["id"] for row in rows_in(sim.folder / "out")) == {2: 640}
+
+
+def test_call_does_not_wait_for_a_split_and_a_drain_repeats_no_row(sim, job):
+    sim.serve(Shop, name="shop", instances=2, allow_files=[sim.folder], service_s=0.1)
+    write_orders(sim.folder / "in.csv", 200)
+    waits = []
+
+    async def main():
+        running = asyncio.ensure_future(client.run("job", Files(sim.folder / "in.csv"), "shop.bill", direct=True))
+        await asyncio.sleep(12)
+        began = sim.now
+        await client.call("shop.echo", b"")
+        waits.append(sim.now - began)
+        sim.drain("shop[0]")
+        return await running
+
+    client = sim.async_client()
+    assert sim.complete(main()).ledger.delivered == 200
+    assert waits[0] < 0.5 and sim.count("handling") == 201
+
+
+def test_restart_of_a_map_reduce_keeps_the_finished_splits(sim, job):
+    sim.serve(Totals, name="totals", allow_files=[sim.folder], service_s=0.25)
+    write_orders(sim.folder / "in.csv", 200)
+    sim.at(45, lambda: sim.crash("client"))
+    assert job("totals.join").ledger.delivered == 200
+    assert 200 < sim.count("handling") <= 240
+
+
+def test_whole_files_keep_their_names(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    (sim.folder / "in/b").mkdir(parents=True)
+    for name in "a.bin", "b/c.bin":
+        (sim.folder / "in" / name).write_text(name)
+    job("shop.echo", Files(sim.folder / "in"), into=Files(sim.folder / "out/{id}.copy"))
+    found = {str(file.relative_to(sim.folder / "out")): file.read_text() for file in sim.folder.glob("out/**/*.copy")}
+    assert found == {"a.bin.copy": "a.bin", "b/c.bin.copy": "b/c.bin"}
+
+
+# -- the command line and earlier releases -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("release", releases_from(3))
+def test_command_line_beside_an_earlier_release(released, tmp_path):  # noqa: F811  # the fixture
+    write_orders(tmp_path / "in.csv", 500, lambda id: servers.RAISES if id == 4 else 1)
+    script = tmp_path / "shop.py"
+    script.write_text(Path(servers.__file__).read_text().partition("def total_of")[0])
+    journal = ["--journal", f"sqlite:///{tmp_path}/journal.db"]
+    command = [
+        "job",
+        "shop.bill",
+        "--name",
+        "j",
+        "--in",
+        f"{tmp_path}/in.csv",
+        "--out",
+        f"{tmp_path}/all.jsonl",
+        *journal,
+    ]
+    with cluster() as real:
+        real.start("run", str(script), script=released).wait_for("serves at")
+        assert b"--allow-files" in real.palm(*command, "--direct").stderr
+        real.serve("--allow-files", str(tmp_path), script=str(script))
+        ended = real.palm(*command, "--direct")
+        assert ended.returncode == 1 and b"order 4 is unlucky" in ended.stderr
+        assert len(rows_in(tmp_path)) == 499
+        assert b"100% of the input" in run_palm("jobs", "show", "j", *journal).stdout
+        earlier = real.start(*command, script=released)
+        assert earlier.wait() == 1 and "cannot continue the job" in earlier.output

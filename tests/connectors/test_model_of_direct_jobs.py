@@ -1,0 +1,280 @@
+"""A direct job gives the same rows, types, failures and ledger as an ordinary one, whatever its input and faults.
+
+The limits are made so small that a few hundred rows are cut into many splits, files and tables. The simulator runs each
+row as a message, so only real processes take the path for flat rows.
+"""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import json
+import os
+import re
+import signal
+import threading
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import fsspec
+import pyarrow.parquet
+import pytest
+
+from palm import Client, Files
+from palm.connectors.files.direct import job, plan
+from palm.testing import Simulation
+from tests.connectors import direct_servers as servers
+from tests.connectors.test_failing_requests import running_store  # noqa: F401  # a fixture
+from tests.support.cluster import cluster, wait_until
+from tests.support.examples_from_seeds import random_examples
+from tests.support.rare_states import reach
+
+WORKER_LIMITS = {
+    "cutting.SCAN_BYTES": 128,
+    "cutting.NARROWING_PIECES": 8,
+    "ranges.BLOCK_ROWS": 16,
+    "outputs.BATCH_ROWS": 32,
+    "outputs.FILE_BYTES": 2048,
+    "outputs.FULL_ANSWER_ENTRIES": 5,
+    "shuffle.TABLE_KEYS": 6,
+    "shuffle.FILE_BYTES": 64,
+}
+NOTES = ["tea", "café", "a, b", 'say "hi"', "two\nlines", '1,2,"3"\n4,5', "tab\t", "", "x;y", "\r\n"]
+DAMAGE = [
+    '7,c1,1,1.5,"open\n',
+    '8,c1,1,1.5,5" pipe\n',
+    "too,few\n",
+    "\n",
+    "9,c2,many,1,x\n",
+    "3,c4,1,1e999,x\n",
+    "a\rb\n",
+]
+ROUTES = [
+    *["shop.bill"] * 4,
+    *("shop.items", "shop.book", "shop.flaky", "shop.several", "shop.count"),
+    ["shop.items", "shop.bill"],
+    *("totals.join", "totals.finished", "lists.join"),
+]
+SINKS = [*["{id}.parquet"] * 3, "{id}.jsonl", "{id}.csv.gz", "all.csv", "all.parquet", "all.jsonl"]
+SERVERS = {"shop": servers.Shop, "totals": servers.Totals, "lists": servers.Lists}
+names = count()
+
+
+@dataclass
+class Case:
+    files: dict[str, bytes]
+    route: str | list[str]
+    sinks: list[str]
+    options: dict
+
+    def run(self, client, root, *, direct, **storage):
+        """Run the job, retry its failures, and return all that must be the same."""
+        name, out = f"job-{next(names)}", f"{root}/{'direct' if direct else 'ordinary'}"
+        sinks = [Files(f"{out}/{index}/{path}", **storage) for index, path in enumerate(self.sinks)]
+        source, seen = Files(f"{root}/in", **self.options, **storage), []
+        headers = {"shop": "north"}
+        for _ in range(1 if "s.join" in self.route or "finished" in self.route else 2):
+            run = client.run(name, source, self.route, into=sinks, headers=headers, direct=direct)
+            failures = Counter((type(one.error), without_ids(str(one.error)), one.payload) for one in run.failures())
+            outputs = [read_folder(f"{out}/{index}", **storage) for index in range(len(sinks))]
+            seen.append((run.ledger, failures, outputs))
+            if "shop." in str(self.route):
+                client.named_jobs.retry(name)
+                headers |= {"fixed": "/"}
+        return seen
+
+
+def without_ids(text):
+    return re.sub(r"message \d+|\b[0-9a-f]{8,}\b|attempt \d+|/(direct|ordinary)/", "", text)
+
+
+def read_folder(url, storage_options=None):
+    """Return the rows of all files, hidden or not, and the schemas of those that are Parquet."""
+    filesystem, folder = fsspec.url_to_fs(url, **storage_options or {})
+    filesystem.invalidate_cache()
+    rows, schemas = Counter(), set()
+    for path in filesystem.find(folder):
+        content = filesystem.cat_file(path)
+        if path.endswith(".parquet"):
+            table = pyarrow.parquet.read_table(pyarrow.BufferReader(content))
+            rows.update(map(repr, table.to_pylist()))
+            schemas.add(str(table.schema))
+        elif ".csv" in path:
+            text = (gzip.decompress(content) if path.endswith(".gz") else content).decode()
+            rows.update(map(repr, csv.DictReader(io.StringIO(text, newline=""))))
+        else:
+            assert path.endswith(".jsonl"), "a temporary file is left"
+            rows.update(content.splitlines())
+    assert len(schemas) <= 1
+    return rows, schemas
+
+
+def generate_case(rng):
+    route, files, ids = rng.choice(ROUTES), {}, count()
+    for number in range(rng.choice([1, 1, 2, 5])):
+        is_plain = rng.random() < 0.4
+        rows = [generate_row(rng, next(ids), is_plain) for _ in range(rng.choice([1, 9, 60, 150]))]
+        suffix = rng.choice([".csv", ".csv", ".csv", ".csv.gz", ".tsv", ".jsonl", ".parquet"])
+        files[f"{rng.choice(['', '', '', 'day=1/'])}{number}{suffix}"] = encode_file(rng, rows, suffix, is_plain)
+    options = {"chunk": rng.choice([1, 7])} if route == "shop.count" else {}
+    return Case(files, route, rng.sample(SINKS, rng.choice([1, 1, 1, 2])), options)
+
+
+def generate_row(rng, id, is_plain):
+    special = [servers.RAISES, servers.DROPPED, servers.ODD, servers.FLAKY]
+    quantity = rng.choice(special) if rng.random() < 0.15 else rng.randrange(9)
+    note = rng.choice(NOTES[:3] if is_plain else NOTES)
+    price = rng.choice([0.5, 2.0, 19.99, 1.125])
+    return {"id": id, "customer": f"c{rng.randrange(12)}", "quantity": quantity, "price": price, "note": note}
+
+
+def encode_file(rng, rows, suffix, is_plain):
+    if suffix == ".parquet":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), file := io.BytesIO(), row_group_size=25)
+        return file.getvalue()
+    if suffix == ".jsonl":
+        lines = [json.dumps(row) + "\n" for row in rows]
+    else:
+        delimiter, ending, lines = "\t" if suffix == ".tsv" else rng.choice(",,;"), rng.choice(["\n", "\r\n"]), []
+        for row in [list(rows[0]), *(row.values() for row in rows)]:
+            cells = [str(cell).replace(".", ",") if delimiter == ";" else cell for cell in row]
+            csv.writer(text := io.StringIO(), delimiter=delimiter, lineterminator="\r\n").writerow(cells)
+            lines.append(text.getvalue().removesuffix("\r\n") + ending)
+    for _ in range(0 if is_plain or len(lines) < 60 else rng.choice([0, 1, 4])):
+        lines.insert(rng.randrange(55, len(lines) + 1), rng.choice(DAMAGE))
+    content = "".join(lines).encode(rng.choice(["utf-8"] * 4 + ["utf-8-sig", "utf-16"]))
+    return gzip.compress(content) if suffix.endswith(".gz") else content
+
+
+def write_input(case, root, **storage):
+    for name, content in case.files.items():
+        with fsspec.open(f"{root}/in/{name}", "wb", **storage.get("storage_options", {})) as file:
+            file.write(content)
+
+
+def limit_client(patch, rng):
+    split_bytes = rng.choice([200, 600, 600, 2000])
+    for module in job, plan:
+        patch.setattr(module, "MIN_SPLIT_BYTES", 1)
+        patch.setattr(module, "MAX_SPLIT_BYTES", split_bytes)
+    patch.setattr(plan, "MERGE_BYTES", 2000)
+    patch.setattr(job, "RUN_S", rng.choice([0.15, 10]))
+
+
+def supervise(sim, name, instances):
+    def restart():
+        for index in range(instances):
+            if not (host := sim.instance(f"{name}[{index}]").host) or not host.alive:
+                sim.restart(f"{name}[{index}]")
+        sim.at(sim.now + 2, restart)
+
+    sim.at(sim.now + 2, restart)
+
+
+@pytest.mark.reaches("crash", "freeze", "drain", "client", "poison", "failures", "reduction")
+@random_examples(20)
+def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
+    rng = Random(seed)
+    case = generate_case(rng)
+    name, instances = "".join(case.route).partition(".")[0], rng.choice([1, 2, 3, 4])
+    if is_poisoned := case.route in ("shop.bill", "totals.join") and rng.random() < 0.3:
+        rows = [generate_row(rng, 1000 + number, True) for number in range(40)]
+        rng.choice(rows)["quantity"] = servers.POISON
+        case.files["poison.csv"] = encode_file(rng, rows, ".csv", True)
+        reach("poison")
+    with pytest.MonkeyPatch.context() as patch, Simulation(seed=seed) as sim:
+        limit_client(patch, rng)
+        for constant, value in WORKER_LIMITS.items():
+            patch.setattr(f"palm.connectors.files.direct.{constant}", value)
+        write_input(case, sim.folder)
+        sim.serve(SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[sim.folder])
+        supervise(sim, name, instances)
+        client = sim.client()
+        expected = case.run(client, sim.folder, direct=False)
+
+        def inject(fault, target):
+            if fault == "client":
+                sim.crash("client")
+            elif sim.instance(target).is_up:
+                sim.freeze(target, rng.choice([1, 8, 30])) if fault == "freeze" else getattr(sim, fault)(target)
+            reach(fault)
+
+        # A third crash would make a dead letter of a harmless row in either kind of job.
+        faults = rng.sample(
+            ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(4)
+        )
+        for fault in faults:
+            target = f"{name}[{rng.randrange(instances)}]"
+            sim.at(sim.now + rng.uniform(0, 1.5), lambda fault=fault, target=target: inject(fault, target))
+        seen = case.run(client, sim.folder, direct=True)
+        assert seen == expected
+        sim.run(60)  # frozen workers wake up
+        assert [read_folder(f"{sim.folder}/direct/{index}") for index in range(len(case.sinks))] == expected[-1][2]
+    for state, is_reached in ("failures", expected[0][1]), ("reduction", name != "shop"):
+        if is_reached:
+            reach(state)
+
+
+@pytest.fixture(scope="module")
+def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
+    """Two workers of each server, with small limits and their own credentials for S3."""
+    folder = tmp_path_factory.mktemp("direct")
+    credentials = {"key": "worker", "secret": "secret", "endpoint_url": running_store.url}
+    lines = ["import fsspec.config", "from palm.connectors.files.direct import cutting, outputs, ranges, shuffle"]
+    lines += [f"{constant} = {value}" for constant, value in WORKER_LIMITS.items()]
+    lines += [f"fsspec.config.conf['s3'] = {credentials}", Path(servers.__file__).read_text().replace("from __f", "#")]
+    (folder / "servers.py").write_text("\n".join(lines))
+    running_store.admin.create_bucket(Bucket="direct")
+    with cluster() as real_cluster:
+
+        def serve(cls):
+            options = ["--allow-files", str(folder), "--allow-files", "s3://direct/"]
+            return real_cluster.serve(*options, script=f"{folder}/servers.py:{cls.__name__}")
+
+        workers = {name: [serve(cls), serve(cls)] for name, cls in SERVERS.items()}
+        with Client(real_cluster.endpoint, journal=f"sqlite:///{folder}/journal.db") as client:
+            yield client, folder, workers, serve
+
+
+@pytest.mark.reaches("S3", "disk")
+@random_examples(8)
+def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, seed):  # noqa: F811  # the fixture
+    client, folder, _, _ = real
+    rng, root, storage = Random(seed), f"{folder}/{next(names)}", {}
+    if is_remote := rng.random() < 0.25:
+        root = f"s3://direct/{next(names)}"
+        storage = {"storage_options": {"key": "a", "secret": "b", "endpoint_url": running_store.url}}
+    reach("S3" if is_remote else "disk")
+    write_input(case := generate_case(rng), root, **storage)
+    with pytest.MonkeyPatch.context() as patch:
+        limit_client(patch, rng)
+        assert case.run(client, root, direct=True, **storage) == case.run(client, root, direct=False, **storage)
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
+def test_real_worker_that_is_killed_or_frozen_changes_nothing(real, monkeypatch, fault):
+    client, folder, workers, serve = real
+    rng, root = Random(1), folder / str(next(names))
+    rows = [generate_row(rng, id, False) for id in range(1500)]
+    case = Case({"a.csv": encode_file(rng, rows, ".csv", False)}, "shop.flaky", ["{id}.parquet"], {})
+    write_input(case, root)
+    limit_client(monkeypatch, rng)
+    victim, out = workers["shop"].pop(0), root / "direct/0"
+
+    def inject():
+        wait_until(lambda: any(out.glob("*.parquet")), 60, lambda: "no file was published")
+        os.kill(victim.pid, fault)
+
+    (thread := threading.Thread(target=inject)).start()
+    seen = case.run(client, root, direct=True)
+    thread.join()
+    with suppress(ProcessLookupError):
+        os.kill(victim.pid, signal.SIGCONT)
+    workers["shop"].append(serve(servers.Shop))
+    assert seen == case.run(client, root, direct=False)
+    assert [read_folder(str(out))] == seen[-1][2]
