@@ -1,10 +1,13 @@
-"""Heartbeats wait behind a job's messages on a slow link, which is no reason to replace a parallel server's leader."""
+"""Heartbeats wait behind large messages on a slow link, which is no reason to replace a leader or a store's primary."""
+
+from random import Random
 
 import pytest
 
 from palm import ButterflyServer, MapReduceServer, RegisteredServer
 from palm.sim.rules import Link
 from palm.testing.simulate import simulate
+from tests.support.examples_from_seeds import random_examples
 
 BYTES_PER_S = 250_000
 
@@ -47,3 +50,26 @@ def test_input_crosses_a_slow_link_once(server, sizes, results, sender):
         assert list(client.map(map(bytes, sizes), route)) == results
         assert sim.count("elected", who="far") == 1
         assert sim.now - started < 1.2 * sum(sizes) / BYTES_PER_S
+
+
+@random_examples(6)
+def test_large_value_crosses_a_slow_link_once_and_deposes_no_primary(seed: int) -> None:
+    rng = Random(seed)
+    rate, seconds = rng.choice([100_000, 500_000, 1_000_000]), rng.choice([4, 8])
+    value, operation = bytes(rate * seconds), rng.choice(["put", "put", "append", "get"])
+    instances = rng.choice([2, 3, 5])
+    with simulate(rng.choice([Relay, Relay, Queued]), name="far", instances=instances, seed=seed) as sim:
+        store = sim.client().store("far")
+        store.put("key", value if operation == "get" else b"")
+        sim.run(1)
+        for index in range(instances):
+            sim.link(f"client <-> far[{index}]", Link(rate=rate))
+        started = sim.now
+        if operation == "put":
+            store.put("key", value)
+        elif operation == "append":
+            store.append(value, "key")
+        else:
+            assert store.get("key") == value
+        assert sim.count("elected", who="far") == 1
+        assert seconds <= sim.now - started < 1.2 * seconds
