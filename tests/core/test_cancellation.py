@@ -48,6 +48,17 @@ def test_cancel_of_a_resent_message_goes_to_every_instance() -> None:
     assert client.told(one) == client.told(two) == [Cancel(JOB, (0,))]
 
 
+def test_cancel_of_a_message_that_waits_to_be_resent_reaches_its_first_stage() -> None:
+    """A later stage has rejected one part, and the others may be queued."""
+    client = Client()
+    one, two = client.up("one"), client.up("two")
+    client.open(["one.f", "two.g"])
+    client.offer(b"a")
+    client.answer(0, peer=two, statuses=[Status.BUSY], payloads=[b"two.g"])
+    client.post(Cancelled(1, (0,)))
+    assert client.told(one)[-1] == Cancel(JOB, (0,))
+
+
 def test_cancelled_message_is_abandoned() -> None:
     """If it runs anyway, its result is dropped. A late duplicate does not run."""
     server = Server()
