@@ -4,7 +4,7 @@ The instance has to isolate the message, because a client can pause only its own
 clients. Before the suspected message's last attempt, the instance lets its running messages finish. The instance then
 notifies the client that the message is about to run alone, and starts no other message for a short time. If the
 instance dies, the client attributes the crash to the message only if the client has received that notification (see
-`palm.core.client.resending`).
+`palm.core.client.resending`). A second notification says that the message has moved on to a later stage.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class Isolation:
         """The time at which the next suspected poison message may start, or None if that message's client has not yet
         been notified of the start.
         """
+        self._resumes_at = 0
+        """The time by which the notification that a message has finished will have been sent."""
 
     def add(self, suspect: WaitingGroup) -> None:
         self.suspects.append(suspect)
@@ -76,9 +78,10 @@ class Isolation:
         """
         now, was_pausing = self._host.now(), self.is_pausing
         while self.suspects and self._is_done_with(self.suspects[0], now):
-            del self.suspects[0]
+            self._announce_end(self.suspects.pop(0), now)
             self._wait_until = self._starts_at = None
         self.is_pausing = bool(self.suspects) and self._prepare_to_start(self.suspects[0], now)
+        self.is_pausing |= now < self._resumes_at
         if self.suspects and self._starts_at is not None and now >= self._starts_at and self.suspects[0].indices:
             self._starts_at, self.is_pausing = now, True
             self._wake_at(now + CRASH_WINDOW_NS, now + MAX_ISOLATION_NS)
@@ -94,7 +97,18 @@ class Isolation:
         """
         if suspect.indices:
             return False
-        return not suspect.accepted.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
+        is_overdue = len(self.suspects) > 1 and now >= (self._starts_at or 0) + MAX_ISOLATION_NS
+        return is_overdue or not suspect.accepted.started
+
+    def _announce_end(self, suspect: WaitingGroup, now: int) -> None:
+        """Tell the client that a later crash is not this message's fault, unless it is about to get the result."""
+        accepted, header = suspect.accepted, suspect.accepted.invoke.batch.header
+        # A reduction keeps what it has absorbed, and may still crash when it merges that.
+        moves_on = header.stage + 1 < len(header.route) and not accepted.run_queue.capacity.reduces
+        if moves_on and self._starts_at is not None and not accepted.unfinished:
+            self._notify(suspect, has_ended=True)
+            self._resumes_at = now + NOTICE_DELAY_NS
+            self._wake_at(self._resumes_at)
 
     def _prepare_to_start(self, suspect: WaitingGroup, now: int) -> bool:
         """Notify the client that its suspected poison message is about to run, if the message is ready to run.
@@ -111,12 +125,16 @@ class Isolation:
             return True
         if suspect.accepted.run_queue.is_full:
             return False
-        batch = suspect.accepted.invoke.batch
-        job, sequences = batch.header.job, tuple(dict.fromkeys(map(int, batch.sequences)))
-        self._host.transport.send(job.client, (encode_control(Has(job.incarnation, job.number, sequences, True)),))
+        self._notify(suspect, has_ended=False)
         self._starts_at = now + NOTICE_DELAY_NS
         self._wake_at(self._starts_at)
         return True
+
+    def _notify(self, suspect: WaitingGroup, *, has_ended: bool) -> None:
+        batch = suspect.accepted.invoke.batch
+        job, sequences = batch.header.job, tuple(dict.fromkeys(map(int, batch.sequences)))
+        notice = Has(job.incarnation, job.number, sequences, alone=True, ended=has_ended)
+        self._host.transport.send(job.client, (encode_control(notice),))
 
     def _wake_at(self, *times: int) -> None:
         for when in times:

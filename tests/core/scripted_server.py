@@ -137,8 +137,7 @@ class ScriptedServer(Process):
         self.queue.remove(call)
         self.running.append(call)
         if call.is_suspect:
-            client, incarnation, number = call.header.job
-            self.world.send(self.peer, client, (encode_control(Has(incarnation, number, (int(call.item),), True)),))
+            self.announce_isolation(call, has_ended=False)
         if self.name == "reduce":
             self.after(5 * MS, self.fold, call)
             return
@@ -151,8 +150,15 @@ class ScriptedServer(Process):
         self.on_start(call)
         self.after(run_ns, self.finish, call, action)
 
+    def announce_isolation(self, call: Call, *, has_ended: bool) -> None:
+        client, incarnation, number = call.header.job
+        notice = Has(incarnation, number, (int(call.item),), alone=True, ended=has_ended)
+        self.world.send(self.peer, client, (encode_control(notice),))
+
     def finish(self, call: Call, action: str) -> None:
         self.running.remove(call)
+        if call.is_suspect:
+            self.announce_isolation(call, has_ended=True)
         tries, task = call.tries + 1, call.header.task
         if action in ("recover", "keep raising") and tries <= RETRIES and not call.is_abandoned:
             self.retry(call)

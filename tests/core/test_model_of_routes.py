@@ -355,15 +355,19 @@ class Example:
             reach("a function runs again after a fault")
             may_repeat = self.excuses.may_repeat or self.has_lost_results
             assert may_repeat and not spec.at_most_once, "a function ran twice"
-        # The client tells nobody of a cancellation while it waits to resend a rejected message.
-        if self.fault == "none" and self.limit != SMALL_LIMIT and message.status == Status.CANCELLED:
+        # An instance relays a cancellation once, and may miss a rejected message that passes through it again.
+        may_miss = self.limit == SMALL_LIMIT and self.is_visited_twice
+        if self.fault == "none" and not may_miss and message.status == Status.CANCELLED:
             assert call.started_at <= message.ended_at + NOTICE_NS, "started after it was cancelled"
+
+    @property
+    def is_visited_twice(self) -> bool:
+        return len(self.names) < len(list(self.script.stages()))
 
     @property
     def has_lost_results(self) -> bool:
         """Whether the client may have had to resend a message, whose result only a drained instance had."""
-        is_visited_twice = len(self.names) < len(list(self.script.stages()))
-        may_resend = self.limit == SMALL_LIMIT or is_visited_twice or "dawdle" in self.script.actions
+        may_resend = self.limit == SMALL_LIMIT or self.is_visited_twice or "dawdle" in self.script.actions
         return may_resend and self.fault == "drain"
 
     def check_outcome(self, job: Job, message: Message, payload: Payload, status: int) -> None:
@@ -388,10 +392,11 @@ class Example:
         failed = [slot for slot in slots if isinstance(slot, Failed)]
         if status == Status.DEAD_LETTERED:
             assert isinstance(payload, DeadLetterPayload) and payload.payload == message.name
-            # The client cannot tell that a suspect has passed a stage, and so also blames it for a later crash there.
-            has_passed = any(call.is_suspect and not call.server.is_alive for call in message.calls)
             is_guilty = any(b"WORKER_LOST" in one.causes for one in failed)
-            assert is_guilty or (has_passed and len(self.script.route) > 1), "an innocent message was dead-lettered"
+            # On other routes, the client also blames a suspect that was waiting behind the poison message.
+            expects_notice = set(self.names) <= {"plain", "other", "parallel", "scatter"}
+            was_waiting = not expects_notice and not any(call.is_suspect for call in message.calls)
+            assert is_guilty or was_waiting, "an innocent message was dead-lettered"
             assert MAX_DEATHS <= self.crashes <= MAX_DEATHS + 3
         elif failed:
             assert status == Status.FAILED

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 from functools import partial
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from palm import ButterflyServer, RegisteredServer, ScatterGatherServer
+from palm import ButterflyServer, RegisteredServer, ScatterGatherServer, SinkServer
 from palm.errors import DeadLettered
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import Result, run
@@ -110,6 +111,37 @@ def test_harmless_message_is_not_blamed_for_another_clients_poison(kind: type, i
         mixed = second.map([b"kill" if n in poison else b"x" for n in range(40)], route, errors="yield")
         assert list(harmless) == [b"x"] * 80
         assert sorted(end.sequence or 0 for end in mixed if isinstance(end, DeadLettered)) == poison
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "poison"),
+    [
+        ([], RegisteredServer, 2),
+        (["head.line"], RegisteredServer, 2),
+        ([], SinkServer, 2),
+        pytest.param([], RegisteredServer, 6, marks=pytest.mark.long),
+    ],
+)
+def test_message_at_a_later_stage_is_not_blamed_for_crashes_behind_it(first: list[str], last: type, poison: int):
+    class Archive(last):
+        async def upload(self, message):
+            while not finished:
+                await asyncio.sleep(0.5)
+            return message
+
+    route, finished = [*first, "frail.measure", "archive.upload"], []
+    with simulate(Frail, name="frail", instances=1, seed=1) as sim:
+        sim.serve(Archive, name="archive")
+        if first:
+            sim.serve(Head, name="head")
+        supervised(sim, "frail", 1)
+        good, other = sim.client(timeout=300).map([b"good"], route, errors="yield"), sim.client(timeout=300)
+        sim.run(1)
+        for _ in range(poison):
+            with pytest.raises(DeadLettered):
+                other.call(route, b"kill")
+        finished.append(True)
+        assert list(good) == [b"good"]
 
 
 class Pieces(ScatterGatherServer):

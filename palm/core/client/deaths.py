@@ -13,6 +13,11 @@ against the message if the crashed instance never announced that it was running 
 that a poison message is eventually dead-lettered even if the instances' announcements are lost.
 """
 
+MAX_EXCUSES_IN_ALL = 100
+"""The same limit if it includes the crashes of instances at which the message had already finished. It ends the retries
+of a message that crashes its process after its function has returned.
+"""
+
 
 class Deaths:
     """Records which instances died while processing each message of a job, to detect messages that crash servers.
@@ -24,8 +29,8 @@ class Deaths:
     def __init__(self) -> None:
         self.by_message: dict[int, dict[str, list[Peer]]] = {}
         """For each unfinished message, the instances that died while processing it, grouped by server."""
-        self._ran_alone_at: dict[int, set[Peer]] = {}
-        """For each message, the instances that announced that they were about to run the message in isolation."""
+        self._notices: dict[int, dict[Peer, bool]] = {}
+        """For each message, the instances that announced running it alone, and whether it has ended there."""
         self._excused: dict[int, set[Peer]] = {}
         self._moved: dict[Peer, set[int]] = {}
         """For each unresponsive instance, the messages that have been resent elsewhere but may still be running on the
@@ -51,24 +56,28 @@ class Deaths:
         dead.append(instance)
         return dead
 
-    def record_ran_alone(self, sequences: Sequence[int], instance: Peer) -> None:
+    def record_notice(self, sequences: Sequence[int], instance: Peer, *, has_ended: bool) -> None:
+        """Record that an instance is about to run these messages alone, or has finished them."""
         for sequence in filter(self.by_message.__contains__, sequences):
-            self._ran_alone_at.setdefault(sequence, set()).add(instance)
+            self._notices.setdefault(sequence, {})[instance] = has_ended
+
+    def has_ended_at(self, sequence: int, instance: Peer) -> bool:
+        return self._notices.get(sequence, {}).get(instance, False)
 
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 
         Only the final crash, which would send the message to the dead-letter queue, can be excused. The final crash is
-        blamed on the message if the instance had announced that it was running that message alone, or if `MAX_EXCUSES`
-        crashes have already been excused. Otherwise a message from another client has probably caused the crash, and
-        the caller must not record the crash.
+        blamed on the message if the instance last announced that it was running that message alone, or if too many
+        crashes have already been excused. Otherwise another message has probably caused the crash, and the caller must
+        not record the crash.
         """
-        dead = self.by_message.get(sequence, {}).get(server, ())
-        if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):
+        dead, notices = self.by_message.get(sequence, {}).get(server, ()), self._notices.get(sequence, {})
+        if len(dead) < ISOLATE_AT_DEATHS or instance in dead or notices.get(instance) is False:
             return False
         excused = self._excused.setdefault(sequence, set())
         excused.add(instance)
-        return len(excused) <= MAX_EXCUSES
+        return len(excused - notices.keys()) <= MAX_EXCUSES and len(excused) <= MAX_EXCUSES_IN_ALL
 
     def is_excused(self, sequence: int, instance: Peer) -> bool:
         return instance in self._excused.get(sequence, ())
@@ -107,8 +116,8 @@ class Deaths:
         if self.by_message:
             for sequence in sequences:
                 self.by_message.pop(sequence, None)
-        for sequence in sequences if self._ran_alone_at or self._excused else ():
-            self._ran_alone_at.pop(sequence, None)
+        for sequence in sequences if self._notices or self._excused else ():
+            self._notices.pop(sequence, None)
             self._excused.pop(sequence, None)
         for moved in self._moved.values():
             moved.difference_update(sequences)
