@@ -107,7 +107,12 @@ public class Kinds {
                 }
             }
             if (number > state[0]) {
-                store.put("total", PayloadType.encode(List.of(number, state[1] + number)));
+                try {
+                    store.put("total", PayloadType.encode(List.of(number, state[1] + number)));
+                } catch (RuntimeException error) {
+                    System.err.println(error); // the instance does not log the exception of a cancelled call
+                    throw error;
+                }
             }
             return number;
         }

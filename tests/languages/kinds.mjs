@@ -44,7 +44,10 @@ const servers = {
           while ((await store.get("resume")) === undefined);
         }
         if (number > last) {
-          await store.put("total", JSON.stringify([number, total + number]));
+          await store.put("total", JSON.stringify([number, total + number])).catch((error) => {
+            console.error(error.name); // the instance does not log the exception of a cancelled call
+            throw error;
+          });
         }
         return payload;
       },
