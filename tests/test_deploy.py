@@ -80,7 +80,7 @@ def test_the_systemd_unit_runs_unprivileged_and_survives_the_loss_of_a_worker() 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "palm.service"
-    unit.write_text((DEPLOY / "palm.service").read_text().replace("/srv/app/bin/palm", sys.executable))
+    unit.write_text((DEPLOY / "palm.service").read_text().replace("/srv/app/bin/palm", f'"{sys.executable}"'))
     done = subprocess.run([require("systemd"), "verify", "--man=no", unit], capture_output=True, text=True)
     assert done.returncode == 0 and "palm.service" not in done.stderr, done.stderr
 
