@@ -163,9 +163,9 @@ def test_bytes_and_text_in_pairs_without_hints_stay_apart(sim: Simulation) -> No
     assert dict(execute(sim, "SELECT * FROM counts")) == {b"two": 2, b"\xff": 1, "text": 2}
 
 
-@pytest.mark.parametrize(("function", "warnings"), [("add", 1), ("rows", 0)])
+@pytest.mark.parametrize(("function", "warnings"), [("add", 2), ("rows", 0)])
 def test_each_sink_that_puts_pairs_into_one_column_logs_the_remedy(sim: Simulation, caplog, function, warnings) -> None:
-    sinks = [table(sim), Files(sim.folder / "counts.jsonl")]
+    sinks = [table(sim), Files(sim.folder / "counts.csv"), Files(sim.folder / "counts.jsonl")]
     sim.client().run("job", ["a b"], f"words.{function}", into=sinks)
     assert sum("finish=" in record.getMessage() for record in caplog.records) == warnings
 
