@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from contextlib import ExitStack
 from typing import Any, Callable, ClassVar
@@ -12,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from palm.sim.network import Rule
 from palm.testing import rules
+from palm.testing.explorer.session import WeakTestWarning
 from palm.testing.simulate import Simulation, simulate
 
 SETTLE_S = 10.0
@@ -29,6 +31,11 @@ SETTINGS = settings(
 `settings(SETTINGS, max_examples=1000)` to the machine's `TestCase.settings`.
 """
 
+MIN_FAILURES = 20
+"""How many messages must fail before a machine warns that none has succeeded, if nothing tells it that its last example
+has ended. A few may fail only because Hypothesis begins with empty payloads.
+"""
+
 _INDEX = st.integers(0, 63)
 _SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
 
@@ -41,6 +48,9 @@ class PalmMachine(RuleBasedStateMachine):
     and let time pass. You can add your own rules with `hypothesis.stateful.rule`. After every rule, the machine checks
     that each message sent is accounted for as either finished or in flight. At the end of a test, the machine undoes
     all faults, waits for every message to finish, and passes the results to the `judge` method for checking.
+
+    A message whose function raises is not a failure. If no message of any example succeeds, the test gives a
+    `WeakTestWarning` with the exception.
 
     Attributes:
         server: The server class.
@@ -67,10 +77,25 @@ class PalmMachine(RuleBasedStateMachine):
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
+    __outcomes: ClassVar[Counter[str]] = Counter()
+    """How often each exception was raised in all the examples so far. The empty string counts the results."""
+    __is_test_case = False
 
     def __init_subclass__(cls, **rest: Any) -> None:
         super().__init_subclass__(**rest)
         cls.TestCase.settings = SETTINGS
+        cls.__outcomes, cls.__is_test_case = Counter(), False
+        cls.TestCase.setUp = lambda case: cls.__on_test_case(case)
+
+    @classmethod
+    def __on_test_case(cls, case: Any) -> None:
+        cls.__is_test_case = True
+        case.addCleanup(cls.__warn_if_all_raised)
+
+    @classmethod
+    def __warn_if_all_raised(cls) -> None:
+        for text, _ in [] if cls.__outcomes[""] else cls.__outcomes.most_common(1):
+            warnings.warn(f"no message had a result, so none was checked: {text}", WeakTestWarning, stacklevel=2)
 
     def expected(self, payload: Any) -> bytes | None:
         """Return the result that the server should produce for a payload. Override this method to have results checked.
@@ -189,6 +214,11 @@ class PalmMachine(RuleBasedStateMachine):
             rules.ledger_is_exact(self.sent)
             rules.nothing_is_open(sim, self.sent)
             self.judge(self.sent, results)
+        for one in sim.timeline.executions:
+            if one.outcome in ("returned", "raised"):
+                self.__outcomes[f"{one.function} raised {one.result}" if one.outcome == "raised" else ""] += 1
+        if not self.__is_test_case and self.__outcomes.total() >= MIN_FAILURES:  # as in `run_state_machine_as_test`
+            self.__warn_if_all_raised()
 
     def _step(self) -> None:
         rules.advance(self._sim, self.step_s)
