@@ -18,9 +18,9 @@ from typing import Any
 SERVERS = Path(__file__).with_name("servers")
 
 
-def measure(budget_s: float, folder: Path) -> dict[str, Any]:
+def measure(limit: str, folder: Path) -> dict[str, Any]:
     case = json.loads((folder / "case.json").read_text())
-    command = [sys.executable, "-m", "palm", "check", "server.py", *case["arguments"], "--json", f"--budget={budget_s}"]
+    command = [sys.executable, "-m", "palm", "check", "server.py", *case["arguments"], "--json", limit]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     report = json.loads(done.stdout or "{}")
     result = {
@@ -40,11 +40,13 @@ def measure(budget_s: float, folder: Path) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--budget", type=float, default=12, help="CPU seconds for each server (default: %(default)g)")
+    parser.add_argument("--only-required", action="store_true", help="make the required runs, without a budget")
     parser.add_argument("names", nargs="*", help="servers to check (default: all)")
     args = parser.parse_args()
     folders = [SERVERS / name for name in args.names] or sorted(SERVERS.iterdir())
+    limit = "--only-required" if args.only_required else f"--budget={args.budget}"
     with ThreadPoolExecutor(2) as pool:
-        results = list(pool.map(partial(measure, args.budget), folders))
+        results = list(pool.map(partial(measure, limit), folders))
     for label in ("buggy", "correct"):
         group = [result for result in results if result["label"] == label]
         errors = sum(bool(result["errors"]) for result in group)

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from importlib.util import find_spec
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from palm.testing.checker.trials import Trials
 
 PASSED, FAILED, NOTHING_CHECKED = 0, 1, 2
+BUDGET_S = 60
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -38,7 +40,8 @@ def add_arguments(parser: CommandParser) -> None:
         add(option, nargs=2, action="append", default=[], metavar=("FUNCTION", "JSON"), help=f"{purpose} (repeatable)")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
     add("--settings", metavar="MODULE", help="Django's settings module (default: $DJANGO_SETTINGS_MODULE)")
-    add("--budget", type=seconds, default=60.0, metavar="S", help="seconds of CPU time (default: %(default)g)")
+    add("--budget", type=seconds, metavar="S", help=f"seconds of CPU time (default: {BUDGET_S})")
+    add("--only-required", action="store_true", help="make only the required runs, with no default time limit (for CI)")
     runs = whole_number(1, sys.maxsize, "a number above 0")
     add("--max-runs", type=runs, default=sys.maxsize, metavar="N", help="stop after this many runs")
     add("--strict", action="store_true", help="fail if there are open questions")
@@ -99,9 +102,10 @@ def _check(args: argparse.Namespace) -> int:
             refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
-            trials = Trials(subject, guard, args.budget, args.max_runs)
+            default_s = inf if args.only_required else BUDGET_S
+            trials = Trials(subject, guard, default_s if args.budget is None else args.budget, args.max_runs)
             with _progress_bar(trials, terminal):
-                checker = Checker(trials, accepted_ids)
+                checker = Checker(trials, accepted_ids, only_required=args.only_required)
                 if plan is None:
                     report = checker.check(before, calls)
                 else:

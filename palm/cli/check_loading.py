@@ -51,7 +51,7 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
     guard.keep_files()
     if tasks or django_project.has_tasks() or django_project.has_database():
         refused_at_import = list(guard.refusals)
-        setup = django_project.with_database_and_workers(setup, guard, is_lazy=tasks is not None)
+        setup = django_project.with_database_and_workers(setup, guard, is_server=tasks is None)
         guard.refusals += refused_at_import
     return Subject(server, name, functions, setup)
 

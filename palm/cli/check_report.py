@@ -14,10 +14,12 @@ from typing import Any
 from xml.etree import ElementTree
 
 from palm.sim.timeline.page import failure_page
+from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.calls import ONE_INSTANCE
 from palm.testing.checker.checker import Finding, Report
 
 MAX_SHOWN_FACTS = 6
+MAX_SHOWN_NOTES = 6
 MAX_FACT_CHARACTERS = 200
 WIDTH = 116
 
@@ -66,6 +68,15 @@ class Presentation:
             for id, line in report.unreached.get(function, {}).items():
                 lines.append(f"  {line.file}:{line.line}: {line.text}")
                 lines.append(f"    If this code need not be checked, add: --accept {id}")
+        for function, notes in report.notes.items():
+            lines.append(f"note: {function}: not reached by calls made one at a time:")
+            lines += [f"  {line.file}:{line.line}: {line.text}" for line in notes[:MAX_SHOWN_NOTES]]
+            lines += [f"  ... and {len(notes) - MAX_SHOWN_NOTES} more"] * (len(notes) > MAX_SHOWN_NOTES)
+        if report.runs_left:
+            lines.append(
+                f"About {_count(report.runs_left, 'required run')} did not fit. "
+                f"Try --budget {report.budget_needed_s}, or --only-required without a limit."
+            )
         if report.checked and not report.errors:
             lines.append(_BOUND)
         counts = [_count(len(report.errors), "error"), _count(len(self.questions), "question")]
@@ -83,8 +94,11 @@ class Presentation:
             "checked": report.checked,
             "not_checked": report.not_checked,
             "examples": {function: self._example_command(function) for function in report.examples},
+            "notes": {function: list(map(_line_as_json, lines)) for function, lines in report.notes.items()},
             "runs": report.runs,
             "complete": report.is_complete,
+            "runs_left": report.runs_left,
+            "budget_needed": report.budget_needed_s,
         }
 
     def write_pages(self, folder: Path) -> None:
@@ -135,7 +149,7 @@ class Presentation:
     def _example_command(self, function: str) -> str:
         """Return this command with one more example call."""
         arguments = [word for pair in self._args.before for word in ("--before", *pair)]
-        calls = [*(pair for pair in self._args.call if pair[0] != function), self._report.examples[function]]
+        calls = [*self._args.call, self._report.examples[function]]
         arguments += [word for pair in calls for word in ("--call", *pair)]
         return shlex.join(["palm", "check", *self._arguments, *arguments])
 
@@ -168,7 +182,7 @@ class Presentation:
             "missing": list(map(str, verdict.difference.missing.elements())),
             "extra": list(map(str, verdict.difference.extra.elements())),
             "explanation": finding.explanation.summary,
-            "lines": [{"file": one.file, "line": one.line, "code": one.text} for one in sorted(sources)],
+            "lines": list(map(_line_as_json, sorted(sources))),
             "replay": self._replay_command(finding),
         }
 
@@ -181,6 +195,10 @@ class Presentation:
 
     def _replay_command(self, finding: Finding) -> str:
         return shlex.join(["palm", "check", *self._replay_arguments(finding)])
+
+
+def _line_as_json(line: SourceLine) -> dict[str, Any]:
+    return {"file": line.file, "line": line.line, "code": line.text}
 
 
 def _title(finding: Finding) -> str:

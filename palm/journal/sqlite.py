@@ -24,6 +24,8 @@ _PAGE_BYTES = 8192
 the CPU time of a large commit. Still larger pages slow down small commits.
 """
 _LOCK_RETRY_S = 0.001
+lock_backoff = 0.0
+"""The pause between attempts to lock, as a share of the wait so far. Only `palm check` raises it, to save CPU time."""
 _WRITE_LOCK_BYTE = 120
 _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
 
@@ -83,7 +85,7 @@ def _lock_timeout_s() -> float:
 
 
 def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
-    deadline = time.monotonic() + _lock_timeout_s()
+    deadline = (began := time.monotonic()) + _lock_timeout_s()
     while True:
         try:
             connection.execute(sql)
@@ -95,7 +97,7 @@ def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
                 if pid := _writer_pid(connection.url.removeprefix("sqlite:///")):
                     error.args = (f"{error}: resume or kill process {pid}",)
                 raise
-        time.sleep(_LOCK_RETRY_S)
+        time.sleep(max(_LOCK_RETRY_S, lock_backoff * (time.monotonic() - began)))
 
 
 def _writer_pid(path: str) -> int | None:

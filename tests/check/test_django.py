@@ -97,6 +97,18 @@ def test_task_of_another_backend_is_not_checked(check_shop, tmp_path):
 
 
 @pytest.mark.long
+def test_server_that_enqueues_nothing_gets_no_workers(check_shop, tmp_path):
+    """The stand-in for `start_workers` works once, for the rehearsal of the set-up."""
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write('TASKS = {"default": {"BACKEND": "palm.django.Backend"}}  # without schedules')
+    limit = "import palm.django.testing as testing\ncalls = iter([None])\n"
+    limit += "testing.start_workers = lambda *args, take=calls.__next__, **options: take()\n"
+    (tmp_path / "server.py").write_text(SERVER.replace("extend.enqueue(order_id)", "pass") + limit)
+    done = check_shop("server.py", "--only-required")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.long
 def test_mistake_in_the_seed_rows_is_named(check_shop, tmp_path):
     (tmp_path / "seed.py").write_text(SEED.replace('"rope"', "None"))
     done = check_shop("shop.tasks")

@@ -30,6 +30,8 @@ MOVES = [
     for folder, place in product(sorted(MEASURED.iterdir()), PLACES)
     if folder.name not in MISSED and (place != "task" or folder.name in SAME_AS_TASKS)
 ]
+DECLINED = [one for one in product(DECLINING, PLACES, (False, True)) if one[:2] != ("writes first", "library")]
+"""Once a function has changed some data, an unreached write in a library is only a note."""
 
 
 def sample(combinations, *in_ci):
@@ -86,7 +88,7 @@ def test_source_of_ids_does_not_change_the_verdict(sweep, tmp_path, source, is_b
 
 @pytest.mark.parametrize(
     ("name", "place", "has_example"),
-    sample(product(DECLINING, PLACES, (False, True)), ("writes first", "library", True)),
+    sample(DECLINED, ("returns early", "library", True)),
 )
 def test_race_that_no_call_reaches_passes_at_no_budget(sweep, tmp_path, name, place, has_example):
     """`test_reach.py` has all the combinations, without the simulator."""
@@ -95,6 +97,17 @@ def test_race_that_no_call_reaches_passes_at_no_budget(sweep, tmp_path, name, pl
     reports = sweep(30, *["--call", "redeem", '{"code": "a"}'] * has_example)
     assert not any(report["checked"] for report in reports)
     assert reports[-1]["not_checked"]["redeem"].startswith("no call reached")
+
+
+def test_unreached_write_in_a_library_is_a_note_once_the_function_has_written(check, tmp_path):
+    (tmp_path / "server.py").write_text(rewrites.declining_server("writes first"))
+    rewrites.move_bodies(tmp_path, "library")
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), f"{tmp_path}/site-packages"]))
+    report = check(
+        "server.py", "--only-required", "--json", "--call", "redeem", '{"code": "a"}', PYTHONPATH=path
+    ).report
+    assert report["checked"] == ["redeem"]
+    assert [line["code"] for line in report["notes"]["redeem"]] == ["self._spend(code)"]
 
 
 OLD_FINDER = """

@@ -82,7 +82,7 @@ class Connection:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
             service.requests += 1
         if effect is not None:
-            effect.statements = request.statements
+            effect.statements, effect.is_in_transaction = request.statements, request.is_in_transaction
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

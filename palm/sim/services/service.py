@@ -29,12 +29,14 @@ class Request(NamedTuple):
         writes: Whether the request may change the service's data.
         execute: The function that runs the request when it reaches the service.
         statements: The SQL statements of a request to a database.
+        is_in_transaction: Whether the connection has a transaction open.
     """
 
     description: str
     writes: bool
     execute: Callable[[], None]
     statements: Sequence[Statement] = ()
+    is_in_transaction: bool = False
 
 
 class Client(Protocol):

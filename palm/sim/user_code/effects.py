@@ -104,6 +104,7 @@ class Effect:
         fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
         waited_for: A description of each holder of a database lock for which the operation had to wait.
         statements: The whole text and the parameters of each SQL statement, which `description` abbreviates.
+        is_in_transaction: Whether the database connection had a transaction open before the operation.
         stack: The lines of the user's code and of libraries that led to the operation, outermost first.
     """
 
@@ -118,6 +119,7 @@ class Effect:
     waited_for: list[str] = field(default_factory=list)
     statements: Sequence[Statement] = ()
     stack: tuple[SourceLine, ...] = ()
+    is_in_transaction: bool = False
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
@@ -175,13 +177,15 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     if takes_time:
         _spend_time()
     process = _live_process()
-    if process is None or not process.observers or is_importing():
+    if process is None or not process.observers:
         return None
     started = Effect(process, kind, description, writes, *current_origin())
     if started.source is None and (own_work := OWN_WORK.get()) is not None:
         if not own_work:
             return None
         started.description = own_work
+    if is_importing():  # asked last, because it walks the stack, and most of PALM's own work is not reported
+        return None
     started.stack = current_stack()
     fault = _observe(started, "before")
     if kind in REQUEST_KINDS:

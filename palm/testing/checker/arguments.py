@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from difflib import SequenceMatcher
 from itertools import combinations, islice
@@ -18,7 +18,7 @@ from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
-from palm.testing.checker.constraints import find_simplest, values_from_schema
+from palm.testing.checker.constraints import alternatives, find_simplest
 from palm.testing.checker.subject import Subject
 
 MAX_VARIED = 3
@@ -51,8 +51,13 @@ def generate(subject: Subject, function: str) -> Call:
     else:
         hint = signature.payload.type
         call = Call.of(function, "a" if hint in (None, bytes) else _simplest(hint, ""))
+    return with_plausible_texts(subject, call)
+
+
+def with_plausible_texts(subject: Subject, call: Call) -> Call:
+    """Replace the generated strings of parameters such as `email` with ones that a server would accept."""
     for path, leaf in leaves(call.payload):
-        for word in _TEXTS.keys() & _name_of(path, "").split("_")[-1:] if leaf == "a" else ():
+        for word in _TEXTS.keys() & name_of(path, "").split("_")[-1:] if leaf == "a" else ():
             if is_valid(subject, changed := call.replaced(path, _TEXTS[word])):
                 call = changed
     return call
@@ -91,11 +96,14 @@ def _simplest(hint: Any, name: str) -> Any:
         return _SCALARS[hint]
     try:
         codec = json_codec_of(hint)
-        with suppress(BadPayload):  # most aliases, constraints and unions accept a plain value
-            return _first_accepted(codec.decode, ("a", 1, *(_DICTS if "dict" in repr(hint) else ())))
-        with suppress(BadPayload):
-            return _first_accepted(codec.decode, values_from_schema(hint))
-        call = Call.of("", _find_filled(hint, codec.encode))
+        for value in _plain_values(hint):
+            with suppress(BadPayload):
+                codec.decode(json.dumps(value).encode())
+                return value
+        from hypothesis import strategies  # slow, and rarely needed
+
+        values = strategies.from_type(hint).map(lambda value: json.loads(codec.encode(value)))
+        call = Call.of("", find_simplest(values, _is_filled))
     except Exception as error:  # Hypothesis runs the user's validators and constructors
         raise BadRequest(f"no {describe_hint(hint)} can be generated") from error
     for path, leaf in leaves(call.payload):
@@ -106,18 +114,9 @@ def _simplest(hint: Any, name: str) -> Any:
     return call.payload
 
 
-def _find_filled(hint: Any, encode: Callable[[Any], bytes]) -> Any:
-    from hypothesis import strategies  # slow, and rarely needed
-
-    return find_simplest(strategies.from_type(hint).map(lambda value: json.loads(encode(value))), _is_filled)
-
-
-def _first_accepted(decode: Callable[[bytes], object], values: Sequence[Any]) -> Any:
-    for value in values:
-        with suppress(BadPayload):
-            decode(json.dumps(value).encode())
-            return value
-    raise BadPayload("no plain value fits")
+def _plain_values(hint: Any) -> Iterator[Any]:
+    yield from ("a", 1, *(_DICTS if "dict" in repr(hint) else ()))  # most aliases, constraints and unions accept one
+    yield from alternatives(hint)
 
 
 def _is_filled(value: Any) -> bool:
@@ -131,15 +130,15 @@ def known_in(value: Any, default_name: str = "", *, result_index: int | None = N
     call returned the value, if any did.
     """
     return [
-        Known(_name_of(path, default_name), leaf, leaf if result_index is None else {REFERENCE: [result_index, *path]})
+        Known(name_of(path, default_name), leaf, leaf if result_index is None else {REFERENCE: [result_index, *path]})
         for path, leaf in leaves(value)
         if type(leaf) in (int, str)
     ]
 
 
-def bound(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Call:
-    """Replace each generated argument with a known value of the same type and a similar name, if there is one."""
-    for path, leaf in leaves(call.payload):
+def bound(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool], kept: Container[Path] = ()) -> Call:
+    """Replace each argument outside `kept` with a known value of the same type and a similar name, if there is one."""
+    for path, leaf in (one for one in leaves(call.payload) if one[0] not in kept):
         changed = [call.replaced(path, match.written) for match in _matches(path, leaf, known)[:MAX_VARIED]]
         call = next(filter(is_valid, changed), call)
     return call
@@ -168,22 +167,16 @@ def variants(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool
             return
 
 
-def all_varied(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> list[Call]:
-    """Return a call that differs from `call` in every argument, if it has several."""
-    changes = list(_other_values(call, known, is_valid))
+def rivals(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> list[Call]:
+    """Return the variants of a call, and last one that differs from it in every argument, if it has several."""
+    changes, changed = list(_other_values(call, known, is_valid)), call
     for path, value in changes:
-        call = call.replaced(path, value)
-    return [call] if len(changes) > 1 and is_valid(call) else []
-
-
-def with_zero(call: Call) -> list[Call]:
-    """Return calls with 0 for one of the numbers, which often has a branch of its own."""
-    return [call.replaced(path, 0) for path, leaf in varied_leaves(call) if not isinstance(leaf, str)]
+        changed = changed.replaced(path, value)
+    return [*variants(call, known, is_valid), *([changed] if len(changes) > 1 and is_valid(changed) else [])]
 
 
 def _other_values(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[tuple[Path, Any]]:
-    flags = [(path, leaf) for path, leaf in leaves(call.payload) if type(leaf) is bool]
-    for path, leaf in (*varied_leaves(call), *flags[:MAX_VARIED]):
+    for path, leaf in varied_leaves(call):
         others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
         valid = ((path, value) for value in (*others[:1], *_neighbours(leaf)) if is_valid(call.replaced(path, value)))
         yield from islice(valid, 1)
@@ -205,19 +198,17 @@ def nth_after(value: Any, distance: int) -> Any:
 
 def _neighbours(value: Any) -> list[Any]:
     """Return other values of the same form, of which a range or a pattern is likely to allow one."""
-    if isinstance(value, bool):
-        return [not value]
     if isinstance(value, str):
         return [nth_after(value, 1), value[:-1] + nth_after(value[-1:], 1)]
     return [value + 1, value - 1, value * 2, *([value * 1.01] if isinstance(value, float) else [])]
 
 
 def _matches(path: Path, leaf: Any, known: Sequence[Known]) -> list[Known]:
-    scored = [(_similarity(_name_of(path, ""), item.name), item) for item in known if type(item.value) is type(leaf)]
+    scored = [(_similarity(name_of(path, ""), item.name), item) for item in known if type(item.value) is type(leaf)]
     return [item for score, item in sorted(scored, key=lambda pair: -pair[0]) if score >= MIN_SIMILARITY]
 
 
-def _name_of(path: Path, default: str) -> str:
+def name_of(path: Path, default: str) -> str:
     return next((step for step in reversed(path) if isinstance(step, str)), default)
 
 

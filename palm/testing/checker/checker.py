@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import gc
-from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
+from math import ceil
 from typing import NamedTuple
 
 from palm.errors import BadRequest
@@ -21,6 +22,7 @@ from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict
 from palm.testing.checker.overlaps import describe_overlaps
+from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.state import RESULT
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads import Ranked, Workloads
@@ -39,6 +41,8 @@ REQUIRED_FAULT_PRIORITY = 0.3
 """The faults below this priority are a crash after each write and before each commit, a redelivery, and a pause, a
 refusal and a lost reply at each write. Most of the others repeat one of these at the neighbouring step.
 """
+USUAL_RUNS = 10
+"""The estimate for the required runs of a workload that has not started, and for those of a state not yet tried."""
 RESERVED_RUNS = 12
 """An optional run does not start with fewer runs left, which it would need to settle a suspicion."""
 _OUT_OF_BUDGET = "the budget ended first"
@@ -64,7 +68,10 @@ class Report:
         not_checked: The reason for each function that is not in `checked`.
         examples: For each function that needs other arguments, a call for the user to complete.
         unreached: For each function with unreached code, those lines, by the id with which the user can accept them.
+        notes: For each checked function, the branches and the writes of libraries that no call has reached.
         is_complete: Whether every planned run fitted into the budget.
+        runs_left: About how many required runs did not fit.
+        budget_needed_s: About how much CPU time the required runs take in all, if some did not fit.
     """
 
     errors: list[Finding] = field(default_factory=list)
@@ -74,8 +81,11 @@ class Report:
     not_checked: dict[str, str] = field(default_factory=dict)
     examples: dict[str, Call] = field(default_factory=dict)
     unreached: dict[str, dict[str, SourceLine]] = field(default_factory=dict)
+    notes: dict[str, list[SourceLine]] = field(default_factory=dict)
     runs: int = 0
     is_complete: bool = False
+    runs_left: int = 0
+    budget_needed_s: int = 0
 
 
 class _Turn(NamedTuple):
@@ -95,17 +105,16 @@ class Checker:
     is not checked until its own have been made and judged.
     """
 
-    def __init__(self, trials: Trials, accepted: Collection[str] = ()) -> None:
-        self._trials, self._accepted = trials, accepted
+    def __init__(self, trials: Trials, accepted: Collection[str] = (), *, only_required: bool = False) -> None:
+        self._trials, self._accepted, self._only_required = trials, accepted, only_required
         self._found = Report()
         self._workloads: Workloads | None = None
         self._oracles: dict[Workload, Oracle] = {}
         self._failed: list[Finding] = []
         self._queue: list[_Turn] = []
         self._planned: set[tuple[Workload, bool]] = set()
-        self._unfinished: set[Ranked] = set()
-        """The workloads with required runs that are still to be made."""
-        self._needs_tracing: dict[str, bool] = {}
+        self._unfinished: dict[Ranked, int] = {}
+        """The workloads with required runs that are still to be made, and about how many each has."""
         gc.set_threshold(*GC_THRESHOLDS)
 
     def check(self, before: Sequence[Call], examples: Sequence[Call]) -> Report:
@@ -113,15 +122,14 @@ class Checker:
         trials, probing_runs = self._trials, 0
         self._workloads = workloads = Workloads(trials, tuple(before), examples)
         with suppress(OutOfBudget):
-            while self._queue or not workloads.is_done:
-                if workloads.is_done or (self._unfinished and probing_runs > PROBING_SHARE * trials.runs):
+            while (self._unfinished if self._only_required else self._queue) or workloads.states:
+                if not workloads.states or (self._unfinished and probing_runs > PROBING_SHARE * trials.runs):
                     self._take_turn()
                     continue
-                runs, cases = trials.runs, len(workloads.cases)
+                runs = trials.runs
                 workloads.probe_next_state()
                 probing_runs += trials.runs - runs
-                if len(workloads.cases) > cases:
-                    self._plan(workloads.ranked())
+                self._plan(workloads.ranked())
             self._found.is_complete = True
         return self.report(trials.subject.signatures)
 
@@ -134,7 +142,7 @@ class Checker:
                 raise BadRequest(str(error)) from error
             if not self._found.errors and not self._found.questions:
                 self._plan([Ranked(0, workload, has_faults=bool(plan.points) and not plan.is_only_delayed)])
-            while self._queue:
+            while self._unfinished if self._only_required else self._queue:
                 self._take_turn()
             self._found.is_complete = True
         return self.report(workload.functions)
@@ -156,6 +164,13 @@ class Checker:
                     report.examples[function] = self._example_of(function)
                 if report.not_checked[function].startswith("no call reached"):
                     report.unreached[function] = self._unreached_lines(function)
+        if self._workloads and not report.errors:
+            report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
+        if not report.is_complete and any("the budget ended" in reason for reason in report.not_checked.values()):
+            states = len(self._workloads.states) if self._workloads else 0
+            report.runs_left = max(1, sum(self._unfinished.values()) + USUAL_RUNS * states * len(self._trials.evidence))
+            # Runs that are still to be made may reveal further ones.
+            report.budget_needed_s = ceil(self._trials.spent_s * (1 + 1.5 * report.runs_left / max(1, report.runs)))
         return report
 
     def _callers_of(self, function: str) -> set[str]:
@@ -209,14 +224,17 @@ class Checker:
     def _example_of(self, function: str) -> Call:
         assert self._workloads is not None, "a replay has its calls"
         tried = (case.call for case in self._workloads.cases if case.call.function == function)
-        return next(tried, None) or blank_call(self._trials.subject, function)
+        # The user's own examples are printed anyway.
+        return (function in self._workloads.generated and next(tried, None)) or blank_call(
+            self._trials.subject, function
+        )
 
     def _plan(self, items: Iterable[Ranked]) -> None:
-        self._needs_tracing.clear()
         for item in sorted(items, key=lambda item: (item.is_optional, item.rank)):
             if (item.workload, item.has_faults) not in self._planned:
                 self._planned.add((item.workload, item.has_faults))
-                self._unfinished.update([item] if item.is_required else [])
+                if item.is_required:
+                    self._unfinished[item] = USUAL_RUNS
                 heappush(
                     self._queue, _Turn(not item.is_required, item.rank, len(self._planned), item, self._explore(item))
                 )
@@ -225,7 +243,7 @@ class Checker:
         turn = heappop(self._queue)
         item, is_required = turn.item, None
         if not self._is_known_to_fail(item):
-            if turn.is_optional and self._workloads is not None and self._trials.runs_left < RESERVED_RUNS:
+            if turn.is_optional and self._workloads and self._trials.runs + RESERVED_RUNS > self._trials.max_runs:
                 raise OutOfBudget
             try:
                 is_required = next(turn.runs, None)
@@ -233,12 +251,11 @@ class Checker:
                 for function in item.workload.functions:
                     self._trials.evidence[function].gaps.append(str(error))
         if not is_required:
-            self._unfinished.discard(item)
+            self._unfinished.pop(item, None)
         if is_required is not None:
-            runs_per_rank = FAULTS_PER_RANK if item.has_faults else DELAYS_PER_RANK
-            if item.workload.shares_instance:  # its delays mostly repeat those of two instances
-                runs_per_rank = ONE_INSTANCE_RUNS_PER_RANK
-            priority = turn.priority + 1 / runs_per_rank
+            # The delays on one instance mostly repeat those of two instances.
+            delays_per_rank = ONE_INSTANCE_RUNS_PER_RANK if item.workload.shares_instance else DELAYS_PER_RANK
+            priority = turn.priority + 1 / (FAULTS_PER_RANK if item.has_faults else delays_per_rank)
             heappush(self._queue, turn._replace(is_optional=not is_required, priority=priority))
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
@@ -252,22 +269,28 @@ class Checker:
 
     def _explore(self, item: Ranked) -> Iterator[bool]:
         """Make the runs of a workload. Between two runs, yield whether the second is required."""
-        baseline = self._check_run(item.workload, Plan(0))
+        trial = self._check_run(item.workload, Plan(0))
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
-        run = baseline.run if item.has_faults else _with_race_windows(baseline.run, item.workload)
-        search = Search(run, Coverage(), faults, PAUSE_MS, pairs=False)
-        postponed = deque[Candidate]()
-        while (candidate := search.pop(0, 0)) is not None or postponed:
-            is_required = candidate is not None and _is_required(item, candidate, run)
-            if candidate is None:
-                candidate = postponed.popleft()
-            elif not is_required:
-                postponed.append(candidate)
-                continue
-            # The state is read when everything has ended, so no fault may overlap with that.
-            if candidate.plan.points and not any(point.overlaps for point in candidate.plan.points):
-                yield is_required and item in self._unfinished
-                search.record_run(candidate, self._check_run(item.workload, candidate.plan).run)
+        run = trial.run if item.has_faults else _with_race_windows(trial.run, item.workload)
+        search, repeats = Search(run, Coverage(), faults, PAUSE_MS, pairs=False), Repeats()
+        # The steps do not show what calls do in shared memory, and a replay has the time to try every timing.
+        skips_nothing = item.workload.shares_instance or self._workloads is None
+        waiting: list[tuple[bool, Candidate]] = []
+        while True:
+            repeats.add(trial)
+            for found in iter(partial(search.pop, 0, 0), None):
+                # The state is read when everything has ended, so no fault may overlap with that.
+                if found.plan.points and not any(point.overlaps for point in found.plan.points):
+                    waiting.append((not _is_required(item, found, run), found))
+            waiting = sorted(one for one in waiting if skips_nothing or not repeats.has(one[1].plan))
+            if not waiting:
+                break
+            if item in self._unfinished:
+                self._unfinished[item] = sum(not is_optional for is_optional, _ in waiting)
+            yield bool(self._unfinished.get(item))
+            _, candidate = waiting.pop(0)
+            trial = self._check_run(item.workload, candidate.plan)
+            search.record_run(candidate, trial.run)
         if not item.has_faults:
             yield False
             self._check_run(item.workload, Plan(1))  # with random latencies
@@ -276,10 +299,7 @@ class Checker:
         if workload not in self._oracles:
             self._oracles[workload] = Oracle(self._trials, workload, self._accepted)
         # Some code runs only in a race or after a fault.
-        for function in workload.functions:
-            if self._needs_tracing.get(function, True):
-                self._needs_tracing[function] = bool(self._unreached(function))
-        is_traced = any(self._needs_tracing[function] for function in workload.functions)
+        is_traced = any(map(self._unreached, workload.functions))
         trial, verdict = self._oracles[workload].check(plan, is_traced=is_traced)
         if verdict is not None and verdict.id in self._accepted:
             self._found.accepted_errors.add(verdict.id)

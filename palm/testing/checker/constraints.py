@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from random import Random
 from typing import Any
 
 import msgspec
+
+from palm.testing.checker.calls import REFERENCE
+
+MAX_DEPTH = 3
+"""How deep in a payload optional fields are filled in. A type can contain itself."""
 
 _FORMATS = {
     "date": "2030-01-01",
@@ -29,17 +34,35 @@ _BOUNDS = "minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"
 Schema = Mapping[str, Any]
 
 
-def values_from_schema(hint: Any) -> list[Any]:
-    """Return a JSON value for each library that can describe the type. A validator may still reject it."""
+def alternatives(hint: Any, value: Any = None) -> list[Any]:
+    """Return the JSON values that differ from `value` in one choice that its type offers. Without a value, the first is
+    the simplest. Each library that can describe the type adds its own, and a validator may still reject them.
+    """
     describers: list[Callable[[Any], Schema]] = [msgspec.json.schema]
     if pydantic := sys.modules.get("pydantic"):
         describers.insert(0, lambda hint: pydantic.TypeAdapter(hint).json_schema())
-    values = []
+    values: list[Any] = []
     for describe in describers:
         with suppress(Exception):  # each library has its own errors for unknown types, and a type can be recursive
             schema = describe(hint)
-            values.append(_value_of(schema, schema.get("$defs", {})))
+            values += _alternatives(schema, schema.get("$defs", {}), value, MAX_DEPTH)
     return values
+
+
+def _alternatives(schema: Schema, definitions: Schema, value: Any, depth: int) -> Iterator[Any]:
+    schema = definitions[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+    if value is None:
+        yield (value := _value_of(schema, definitions))
+    choices = schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf") or ()
+    for choice in choices:
+        is_only_type = all(other in (choice, {"type": "null"}) for other in choices)
+        yield from _alternatives(choice, definitions, value if is_only_type else None, depth)
+    yield from (True, False) if schema.get("type") == "boolean" else schema.get("enum", ())
+    if depth and isinstance(value, dict) and REFERENCE not in value:
+        for name, field in schema.get("properties", {}).items():
+            yield from ({**value, name: one} for one in _alternatives(field, definitions, value.get(name), depth - 1))
+    if depth and isinstance(value, list) and value and schema.get("items"):
+        yield from ([one, *value[1:]] for one in _alternatives(schema["items"], definitions, value[0], depth - 1))
 
 
 def find_simplest(strategy: Any, is_wanted: Callable[[Any], bool]) -> Any:
@@ -54,8 +77,7 @@ def find_simplest(strategy: Any, is_wanted: Callable[[Any], bool]) -> Any:
 
 
 def _value_of(schema: Schema, definitions: Schema) -> Any:
-    if "$ref" in schema:
-        return _value_of(definitions[schema["$ref"].rpartition("/")[2]], definitions)
+    schema = definitions[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
     if given := [schema["const"]] if "const" in schema else schema.get("enum") or schema.get("examples"):
         return given[0]
     if choices := schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf"):

@@ -18,6 +18,7 @@ from typing import Any, get_type_hints
 import msgspec
 
 from palm.errors import BadRequest
+from palm.journal import sqlite as sqlite_journal
 from palm.runtime.user_code.declarations.rpc import rpc
 from palm.sim.user_code.filesystem import sqlite
 from palm.sim.user_code.user_files import describe_error
@@ -46,10 +47,8 @@ def importing_models(load: Callable[[], ModuleType]) -> ModuleType:
 
 def has_database() -> bool:
     """Whether Django has been set up with a database."""
-    if not _is_set_up():
-        return False
-    engines = [database.get("ENGINE") for database in import_module("django.conf").settings.DATABASES.values()]
-    return any(engine not in (None, "", "django.db.backends.dummy") for engine in engines)
+    databases = import_module("django.conf").settings.DATABASES.values() if _is_set_up() else ()
+    return any(database.get("ENGINE") not in (None, "", "django.db.backends.dummy") for database in databases)
 
 
 def has_tasks() -> bool:
@@ -109,16 +108,18 @@ def _as_method(task: Any) -> Callable[..., Any]:
     return rpc(**options)(run)
 
 
-def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: bool) -> Setup:
+def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_server: bool) -> Setup:
     """Migrate the project's databases, and return a set-up function that adds them and the workers to the user's.
 
-    A set-up function that fails on a migrated database is taken to create the tables itself. Workers take most of a
-    run's CPU time, so with `is_lazy` they start at the first `enqueue`. That is too late for a server's own tasks.
+    A set-up function that fails on a migrated database is taken to create the tables itself. Idle workers would take
+    most of a run's CPU time, so they start at the first `enqueue`, unless a server's project has schedules for them.
     """
     connections = import_module("django.db").connections
     settings = import_module("django.conf").settings
     if settings.EMAIL_BACKEND.startswith("django.core.mail."):  # the others would hide the mail
         settings.EMAIL_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
+    # Dispatchers would ask a thousand times a second for the lock that a paused call holds.
+    sqlite_journal.lock_backoff = 0.1
     close_django_connections()
     for connection in connections.all():
         if connection.vendor == "sqlite":
@@ -126,7 +127,7 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
             if not sqlite.path_of(name, is_uri=True):  # each process would have its own
                 name = f"{connection.alias}.sqlite3"
             connection.settings_dict["NAME"] = str(guard.folder / guard.relocate(name, False))
-    signals = import_module("palm.django.tasks_api").signals if is_lazy or has_tasks() else None
+    signals = import_module("palm.django.tasks_api").signals if not is_server or has_tasks() else None
 
     def prepare(sim: Simulation, *, migrates: bool) -> None:
         sim.cluster.world.stacks.at_close(close_django_connections)
@@ -170,7 +171,7 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
     @wraps(setup or prepare)
     def prepare_with_workers(sim: Simulation) -> None:
         prepare(sim, migrates=migrates)
-        if not is_lazy or any(backend.journal_url for backend in _backends().values()):
+        if any(one.journal_url or (is_server and one.options.get("SCHEDULES")) for one in _backends().values()):
             start_workers(sim)
 
     return prepare_with_workers
@@ -178,13 +179,13 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_lazy: boo
 
 def start_workers(sim: Simulation) -> None:
     """Start two workers for each queue, unless the project has none or they are running already."""
-    if has_tasks() and not any(server.startswith("django") for server in sim.cluster.instances):
+    if not any(server.startswith("django") for server in sim.cluster.instances):
         for alias in _backends():
             import_module("palm.django.testing").start_workers(sim, backend=alias, instances=2)
 
 
 def _backends() -> dict[str, Any]:
-    return dict(import_module("palm.django.backend").palm_backends())
+    return dict(import_module("palm.django.backend").palm_backends()) if has_tasks() else {}
 
 
 def _migrate(alias: str) -> None:

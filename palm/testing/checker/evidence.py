@@ -7,8 +7,10 @@ from collections.abc import Iterable
 
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
+from palm.sim.user_code.origin import SourceLine
+from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker.reach.tracing import Executed, Visits
-from palm.testing.checker.reach.unreached import Unreached, unreached_writes
+from palm.testing.checker.reach.unreached import Unreached, uncovered_branches, unreached_writes
 
 _NO_ROWS = re.compile(r"0 rows|(UPDATE|DELETE|INSERT 0) 0\b")
 
@@ -19,6 +21,7 @@ class Evidence:
     Attributes:
         executed: The code that the calls have run, at any depth.
         has_written: Whether a call has changed any data.
+        idle_update: An UPDATE that has matched no row, if nothing else was written either.
         gaps: The reasons, other than unreached code, why some of what the calls do cannot be checked.
     """
 
@@ -26,7 +29,7 @@ class Evidence:
         self.executed: Executed = {}
         self.gaps: list[str] = []
         self._has_read = self.has_written = False
-        self._idle_update: Step | None = None
+        self.idle_update: Step | None = None
         self._unreached: list[Unreached] | None = None
 
     def add_code(self, executed: Executed, *, is_own: bool) -> None:
@@ -42,21 +45,28 @@ class Evidence:
             if step.writes and has_succeeded and not self.has_written and is_about_data(step):
                 # SQLite counts the rows of a statement with RETURNING only as they are fetched.
                 if not _NO_ROWS.match(step.outcome) or "RETURNING" in str(step.statements).upper():
-                    self.has_written, self._unreached = True, None
+                    self.has_written, self.idle_update, self._unreached = True, None, None
                 elif self._has_read and step.description.upper().startswith("UPDATE"):
-                    self._idle_update = step
+                    self.idle_update = step
 
     @property
     def unreached(self) -> list[Unreached]:
-        """The code that may write, and that no call has reached."""
+        """The code that may write, that no call has reached, and without which the function is not checked.
+
+        A library has many optional features, so its writes count only if no call has changed any data.
+        """
+        return [one for one in self._unreached_writes if is_user_file(one.line.file) or not self.has_written]
+
+    @property
+    def notes(self) -> list[SourceLine]:
+        """The branches of the user's code and the writes of libraries that have not run."""
+        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in self._unreached_writes)]))
+
+    @property
+    def _unreached_writes(self) -> list[Unreached]:
         if self._unreached is None:
             self._unreached = unreached_writes(self.executed, in_handlers=not self.has_written)
         return self._unreached
-
-    @property
-    def idle_update(self) -> Step | None:
-        """An UPDATE that has matched no row, if nothing else was written either."""
-        return None if self.has_written else self._idle_update
 
 
 def is_about_data(step: Step) -> bool:

@@ -8,16 +8,16 @@ from functools import cache
 
 from palm.sim.timeline.model import Execution, Step
 from palm.sim.user_code.origin import SourceLine
-from palm.sim.user_code.user_files import TOOLS, is_library
+from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
 
 _NAMES = """aiohttp aioredis aiosmtplib aiosqlite anyio asgiref asyncpg backoff boto3 botocore django django_tasks dns
     fakeredis google greenlet grpc h11 httpcore httpx jinja2 loguru lupa msgspec numpy opentelemetry pandas peewee
     prometheus_client psutil psycopg psycopg2 psycopg_binary psycopg_pool pyarrow pydantic pydantic_core redis
     requests s3transfer sentry_sdk sortedcontainers sqlalchemy sqlmodel structlog tenacity typing_extensions urllib3
-    zmq"""
-_THEIR_PARTS = """aiohappyeyeballs aiosignal async_timeout certifi charset_normalizer frozenlist hiredis idna jmespath
+    zmq
+    aiohappyeyeballs aiosignal async_timeout certifi charset_normalizer frozenlist hiredis idna jmespath
     multidict propcache sniffio sqlparse yarl"""
-FRAMEWORKS = TOOLS | frozenset((*_NAMES.split(), *_THEIR_PARTS.split()))
+FRAMEWORKS = TOOLS | frozenset(_NAMES.split())
 """The libraries that are not traced, because any use of them skips most of their code. Their globals stay shared."""
 
 
@@ -30,6 +30,11 @@ def is_framework(file: str) -> bool:
 
 def is_ordinary_library(file: str) -> bool:
     return is_library(file) and not is_framework(file)
+
+
+@cache
+def is_traced(file: str) -> bool:
+    return is_user_file(file) or is_ordinary_library(file)
 
 
 def own_lines(step: Step) -> tuple[SourceLine | None, ...]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from types import ModuleType
+from types import CodeType, ModuleType
 
 from palm.sim.user_code.patching.imports import Imports
 from palm.sim.user_code.processes import mutable_parts
@@ -45,8 +45,8 @@ class LibraryState:
         finally:
             sys.meta_path.remove(finder)
 
-    def separate_used(self, files: Iterable[str]) -> bool:
-        """After a run that has executed `files`, separate the modules that it has used.
+    def separate_used(self, functions: Iterable[CodeType]) -> bool:
+        """After a run that has executed `functions`, separate the modules that it has used.
 
         Returns:
             Whether the run has changed shared state. That has been undone, and the run must be repeated.
@@ -54,7 +54,9 @@ class LibraryState:
         changed = [self._owners[index] for index in self._watched.changed_parts()]
         if changed:
             self._watched.reset()
-        executed = [self._modules[file] for file in sorted(set(files) & self._modules.keys())]
+        executed = [
+            self._modules[file] for file in sorted({code.co_filename for code in functions} & self._modules.keys())
+        ]
         is_repeated = not self._separated.issuperset(changed)
         self._add([*changed, *executed, *(other for module in executed for other in self._imported_by(module))])
         return is_repeated

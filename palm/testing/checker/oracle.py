@@ -94,8 +94,11 @@ class Oracle:
         """For each function, the places at which it writes in serial runs."""
         for execution in executions:
             self._writes[execution.function].update(own_lines(step) for step in execution.effects if step.writes)
-        self._concurrent = Script(has_tasks=any(map(is_task, executions)), instances=instances)
-        if len(workload.calls) > 1 and self._concurrent.has_tasks:
+        self._concurrent = Script(instances=instances)
+        has_tasks = any(map(is_task, executions))
+        self._has_background_work = has_tasks or any(trial.has_background_steps for trial in self._plain)
+        """Whether something may still run when a call has returned, and so could race with the next call."""
+        if len(workload.calls) > 1 and has_tasks:
             deferring = replace(self._in_order, defers_tasks=True)
             self._serial += [self._run_serially(order, Plan(0), deferring) for order in self._orders]
         self._apply_masks()
@@ -267,7 +270,7 @@ class Oracle:
             self._is_confirmed = True
             patient = replace(self._in_order, is_patient=True)
             self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
-            if len(self._workload.calls) > 1 and not any(map(_has_background_work, self._plain)):
+            if len(self._workload.calls) > 1 and not self._has_background_work:
                 hurried = replace(self._in_order, is_hurried=True)
                 self._serial += [self._run_serially(order, Plan(0), hurried) for order in self._orders]
             for seed, start_s in CONFIRMING_STARTS_S.items():
@@ -296,7 +299,7 @@ class Oracle:
         seed, count = trial.run.plan.seed, len(self._workload.calls)
         steps = [step for one in trial.executions[:count] for step in one.steps if step.kind == START]
         is_spread = len({step.instance for step in steps}) > 1
-        if not is_spread or seed in self._spread_seeds or any(map(_has_background_work, self._plain)):
+        if not is_spread or seed in self._spread_seeds or self._has_background_work:
             return
         self._spread_seeds.add(seed)
         gap_ms = SPREAD_GAP_MS + 2 * longest_function_ns(self._plain[0].run) // MILLISECONDS
@@ -400,13 +403,6 @@ def _is_error(verdict: Verdict | None) -> bool:
     return verdict is not None and verdict.is_error
 
 
-def _has_background_work(trial: Trial) -> bool:
-    """Whether something may still run when a call has returned, and so could race with the next call."""
-    began_ns = min((one.began_ns for one in trial.executions), default=0)
-    steps = [step for step in trial.run.timeline.steps if step.at_ns >= began_ns and (step.source or step.stack)]
-    return any(map(is_task, trial.executions)) or any(step.is_in_background for step in steps)
-
-
 def _behaviour_of(trial: Trial) -> list[Hashable]:
     """Return the paths of a run's calls, and their answers as far as those cannot be times or ids."""
     answers = [(answer.error, answer.value is True, answer.value is False) for answer in trial.answers]
@@ -414,7 +410,7 @@ def _behaviour_of(trial: Trial) -> list[Hashable]:
 
 
 def _instructions_of(trials: Iterable[Trial]) -> set[Hashable]:
-    return {(code, offset) for one in trials for code, visits in one.executed.items() for offset in visits.offsets}
+    return {(code, end) for one in trials for code, visits in one.executed.items() for _, end in visits.arcs}
 
 
 def _is_one_at_a_time(trial: Trial) -> bool:

@@ -8,16 +8,17 @@ import inspect
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
-from types import CodeType
+from math import inf
 from typing import Any, NamedTuple
 
 from palm import errors
 from palm.client.aclient import AsyncClient
+from palm.ports.journal import Journal
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
 from palm.sim.timeline.explain import cite
@@ -29,7 +30,7 @@ from palm.sim.user_code.user_files import describe_error
 from palm.tasks.states import IS_FINISHED
 from palm.testing.checker.calls import Call, Workload, parse
 from palm.testing.checker.connections import SetupConnections
-from palm.testing.checker.django_project import start_workers
+from palm.testing.checker.django_project import has_tasks, start_workers
 from palm.testing.checker.evidence import Evidence
 from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
@@ -52,6 +53,8 @@ FREE_RUNS = 2
 """The first runs start the server and make one call. They import libraries, so they do not count against the budget."""
 LOOP_ROUNDS = 3
 """How many writes of a loop count as different operations, each of which needs its delays and faults."""
+MAX_GROWTH = 5
+"""How many times as much work as the usual call, and a little more, an experiment may do."""
 SLOW_GAP_S = 2.6
 EXIT = "process exit"
 """The error of a call that has failed because the server ended its own process."""
@@ -93,9 +96,9 @@ class Script:
         is_hurried: Whether each call follows the last at once, as a call that has waited for a lock does.
         is_patient: Whether to wait long for background work, and before a retry.
         must_retry: Selects the answers after which the caller tries once more.
-        has_tasks: Whether the calls are known to enqueue tasks, which must be able to start at once.
         advanced: A source of ids that issues huge ones.
         is_traced: Whether to record the code that runs, which is slow.
+        max_instructions: The limit for each traced function. With one, the run is an experiment that may be discarded.
     """
 
     instances: int = 2
@@ -107,9 +110,9 @@ class Script:
     is_hurried: bool = False
     is_patient: bool = False
     must_retry: Callable[[Answer], bool] = lambda answer: False
-    has_tasks: bool = False
     advanced: IdSource | None = None
     is_traced: bool = field(default=False, compare=False)
+    max_instructions: float = inf
 
 
 @dataclass(slots=True)
@@ -149,6 +152,13 @@ class Trial:
         return [step for execution in self.executions for step in execution.effects]
 
     @property
+    def has_background_steps(self) -> bool:
+        """Whether the server did anything outside its functions, once the first had started."""
+        began_ns = min((one.began_ns for one in self.executions), default=0)
+        steps = (step for step in self.run.timeline.steps if step.at_ns >= began_ns and (step.source or step.stack))
+        return any(step.is_in_background for step in steps)
+
+    @property
     def span_ns(self) -> int:
         """The time from the start of the first function to the last step of any."""
         times = [step.at_ns for execution in self.executions for step in execution.steps]
@@ -173,9 +183,11 @@ class Trials:
         self.evidence = {function: Evidence() for function in subject.signatures}
         self._guard = guard
         self._is_settling = False
-        self._budget_s, self._max_runs = budget_s, max_runs
+        self._budget_s, self.max_runs = budget_s, max_runs
         self._began_s = cpu_time_s()
         self._serial: dict[tuple[Workload, Plan, Script], Trial] = {}
+        self._enqueuing: set[str | None] = set()
+        """The functions whose runs need Django's workers, and None if all runs do."""
         self._connections = SetupConnections()
         self._connections.close()
         self._modules = ModuleState(None)
@@ -184,12 +196,12 @@ class Trials:
             self._modules.watch(module)
 
     @property
-    def spent_share(self) -> float:
-        return max((cpu_time_s() - self._began_s) / self._budget_s, self.runs / self._max_runs)
+    def spent_s(self) -> float:
+        return cpu_time_s() - self._began_s
 
     @property
-    def runs_left(self) -> int:
-        return self._max_runs - self.runs
+    def spent_share(self) -> float:
+        return max(self.spent_s / self._budget_s, self.runs / self.max_runs)
 
     @contextmanager
     def settling(self) -> Iterator[None]:
@@ -208,32 +220,58 @@ class Trials:
             self._serial[key] = self._run(*key)
         return self._serial[key]
 
+    def experiment(self, workload: Workload, usual: Trial) -> Trial | None:
+        """Run a call whose arguments nobody has chosen. Returns None, and keeps no evidence of the run, if it fails or
+        does far more than the `usual` one, as a loop over a large number does.
+        """
+        limit = MAX_GROWTH * (max((one.instructions for one in usual.executed.values()), default=0) + 2_000)
+        trial = self.run(workload, Plan(0), Script(is_serial=True, is_traced=True, max_instructions=limit))
+        is_exhausted = (
+            any(one.instructions > limit for one in trial.executed.values())
+            or len(trial.effects) > MAX_GROWTH * (len(usual.effects) + 5)
+            or trial.span_ns > usual.span_ns + QUICK_WAIT_S * NANOSECONDS
+        )
+        if is_exhausted or trial.problem or trial.run.error:
+            return None
+        self._add_evidence(workload.functions, trial, is_plain=True)
+        return trial
+
     def _run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
-        is_spent = self.runs_left <= 0 if self._is_settling else self.spent_share >= 1
+        is_spent = self.runs >= self.max_runs if self._is_settling else self.spent_share >= 1
         if self.runs >= FREE_RUNS and is_spent:
             raise OutOfBudget
         self.before_run()
         trial = self._simulate(workload, plan, script)
-        while self._libraries.separate_used(code.co_filename for code in trial.executed):
+        while self._libraries.separate_used(trial.executed) or self._add_workers(workload, trial):
             trial = self._simulate(workload, plan, script)
-        self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
+        if script.max_instructions == inf:
+            self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
         self.runs += 1
         if self.runs <= FREE_RUNS:
             self._began_s = cpu_time_s()
         gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
         return trial
 
+    def _has_workers(self, workload: Workload) -> bool:
+        return not self._enqueuing.isdisjoint([None, *(call.function for call in (*workload.before, *workload.calls))])
+
+    def _add_workers(self, workload: Workload, trial: Trial) -> bool:
+        """Return whether a run has needed Django's workers, and must be repeated with them from its start."""
+        has_started_late = any(name.startswith("django") for name in trial.run.instances)
+        has_enqueued = has_started_late or any(step.kind == "journal" for step in trial.run.timeline.steps)
+        if is_repeated := has_enqueued and has_tasks() and not self._has_workers(workload):
+            self._enqueuing.update(workload.functions or [None])
+        return is_repeated
+
     def _simulate(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         trial = Trial()
-        evidence = [] if script.is_serial else [self.evidence[function] for function in workload.functions]
-        known = {code for one in evidence for code in one.executed}
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
             if script.is_serial and not plan.points:  # the reference follows every affinity key, unlike the other runs
                 sim.cluster.world.affinity_uses = None
             with self._guard.serving(sim):
                 try:
-                    _Caller(self.subject, sim, trial, script).run(workload, plan, known)
+                    _Caller(self.subject, sim, trial, script).run(workload, plan, self._has_workers(workload))
                 finally:
                     self._connections.close()
                     refused = [*self._guard.refusals, *refused_in(sim.cluster.world.kernel)]
@@ -293,11 +331,11 @@ class _Caller:
         self._process: Process | None = None
         self._has_dropped_connection = False
 
-    def run(self, workload: Workload, plan: Plan, known: Container[CodeType]) -> None:
+    def run(self, workload: Workload, plan: Plan, has_workers: bool) -> None:
         sim, trial, script = self._sim, self._trial, self._script
         self._has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
         injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
-        self._start()
+        self._start(has_workers)
         for call in workload.before:
             trial.before += self._call_all([call])
         offset_sequences(sim, 1_000_000 * (1 + plan.seed % 1000))
@@ -308,7 +346,7 @@ class _Caller:
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
         settles_last = script.defers_tasks or script.is_hurried
         try:
-            with tracing(trial.executed, known) if script.is_traced else nullcontext():
+            with tracing(trial.executed, script.max_instructions) if script.is_traced else nullcontext():
                 groups = [[call] for call in workload.calls] if script.is_serial else [list(workload.calls)]
                 for calls, wait_ns in zip_longest(groups, script.waits_ns):
                     if wait_ns:
@@ -326,18 +364,18 @@ class _Caller:
             servers = sim.services.redis.items()
             trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)
 
-    def _start(self) -> None:
+    def _start(self, has_workers: bool) -> None:
         sim, subject = self._sim, self._subject
         sim.timeline.on_exit = self._on_exit
         if self._script.start_s:
             sim.run(self._script.start_s)
         if subject.setup is not None and inspect.iscoroutine(pending := subject.setup(sim)):
             sim.complete(pending)
+        if has_workers:
+            start_workers(sim)
         service_s = 0.06 if self._script.is_slow else None
         functions, instances = list(subject.signatures), self._script.instances
         sim.serve(subject.server, name=subject.name, instances=instances, functions=functions, service_s=service_s)
-        if self._script.has_tasks:
-            start_workers(sim)
         sim.let_servers_start()
         for instance in sim.cluster.failed_starts():
             raise errors.StartFailed(f"{instance.name} failed to start: {instance.refused}")
@@ -407,19 +445,21 @@ class _Caller:
         sim = self._sim
         threads_end_s = sim.now + (PATIENT_WAIT_S if self._script.is_patient else QUICK_WAIT_S)
         tasks_end_s, step_s = sim.now + LONGEST_WAIT_S, _POLL_S
-        while sim.now < tasks_end_s:
-            sim.run(step_s)
-            task_s = self._next_task_s()
-            if not sim.timeline.running and task_s > tasks_end_s and self._is_idle_for(threads_end_s - sim.now):
-                return
-            step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
+        with closing(sim.journal) as journal:
+            while sim.now < tasks_end_s:
+                sim.run(step_s)
+                task_s = _next_task_s(journal)
+                if not sim.timeline.running and task_s > tasks_end_s and self._is_idle_for(threads_end_s - sim.now):
+                    return
+                step_s = max(min(2 * step_s, 1), task_s - sim.now if task_s <= tasks_end_s else 0)
 
     def _is_idle_for(self, seconds: float) -> bool:
         # Waiting for the client's own timers would keep calls so far apart that short-lived keys expire in between.
         return seconds <= 0 or self._sim.idle_time.next_timer_ns(self._process) / NANOSECONDS > self._sim.now + seconds
 
-    def _next_task_s(self) -> float:
-        sql = f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}"
-        with closing(self._sim.journal) as journal, journal.transaction(read_only=True) as tx:
-            [(due_s,)] = tx.execute(sql)
-        return float("inf") if due_s is None else float(due_s - EPOCH_NS / NANOSECONDS)
+
+def _next_task_s(journal: Journal) -> float:
+    sql = f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}"
+    with journal.transaction(read_only=True) as tx:
+        [(due_s,)] = tx.execute(sql)
+    return float("inf") if due_s is None else float(due_s - EPOCH_NS / NANOSECONDS)

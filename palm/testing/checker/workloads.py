@@ -1,7 +1,8 @@
 """Finds the calls and states that take a server's functions down different paths, and combines them into workloads.
 
 The search is breadth-first. Each call that changes the state in a new way leads to a state in which all functions are
-tried again, with the values that have appeared so far.
+tried again, with the values that have appeared so far. The arguments of a call that takes a new path are then changed
+one at a time, and the calls that reach something new are kept.
 """
 
 from __future__ import annotations
@@ -11,17 +12,20 @@ import re
 from collections import Counter, deque
 from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
+from itertools import islice, takewhile
 from typing import NamedTuple
 
 from palm.errors import BadRequest
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
-from palm.testing.checker import arguments
-from palm.testing.checker.arguments import Known
-from palm.testing.checker.calls import Call, Workload
+from palm.sim.user_code.user_files import is_user_file
+from palm.testing.checker import arguments, steering
+from palm.testing.checker.arguments import Known, known_in
+from palm.testing.checker.calls import Call, Workload, leaves
 from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.frameworks import path_of
 from palm.testing.checker.generated_ids import sources_in
+from palm.testing.checker.reach.unreached import uncovered_branches
 from palm.testing.checker.trials import Script, Trial, Trials, is_task
 from palm.testing.explorer.plan import Plan
 
@@ -29,6 +33,9 @@ MAX_DEPTH = 3
 """The most calls that are combined to create a state."""
 MAX_REPEATS = 11
 """How often a call is repeated in search of a limit, such as a quota."""
+MAX_EXPERIMENTS = 60
+"""How many changed calls of one function are tried."""
+MAX_SPARE_STATES = 12
 
 _FRAMEWORK_TABLE = re.compile(
     r"(django|alembic|celery|flyway|yoyo|aerich)(_\w*)?|auth_permission|auth_\w+_permissions|_?(schema_)?migrations?"
@@ -36,14 +43,20 @@ _FRAMEWORK_TABLE = re.compile(
 
 
 class Case(NamedTuple):
-    """A call in a state, and its serial run. `rival` is a call that competes with it for the last place in a limit."""
+    """A call in a state, and its serial run.
+
+    Attributes:
+        rival: The only call with which it races, such as one that competes with it for the last place in a limit.
+        is_steered: Whether it came from changing an argument of another case.
+    """
 
     before: tuple[Call, ...]
     call: Call
     trial: Trial
     known: list[Known]
-    changes_state: bool
+    changes_state: bool = False
     rival: Call | None = None
+    is_steered: bool = False
 
     @property
     def has_failed(self) -> bool:
@@ -74,6 +87,7 @@ class Workloads:
         problems: For each function, the first reason why a call of it failed.
         callers: For each function that other functions enqueue, those functions. It is checked through them.
         generated: The simplest call of each function that has no examples.
+        states: The states in which the functions have yet to be tried, as the calls that create them.
     """
 
     def __init__(self, trials: Trials, before: tuple[Call, ...], examples: Sequence[Call]) -> None:
@@ -83,7 +97,12 @@ class Workloads:
         self.generated: dict[str, Call] = {}
         self._trials = trials
         self._before, self._examples = before, examples
-        self._paths: set[Hashable] = set()
+        self._reached: set[Hashable] = set()
+        """For each function, its paths, the arcs of the user's code, and the sets of fields that it has updated."""
+        self._experiments = Counter[str]()
+        self._spare_states: list[tuple[Call, ...]] = []
+        """The states that differ from others only in values, such as a status. Unreached writes may need them."""
+        self._next_spares = islice(self._spare_states, MAX_SPARE_STATES)
         self._is_valid = partial(arguments.is_valid, trials.subject)
         for function in trials.subject.signatures:
             try:
@@ -104,33 +123,31 @@ class Workloads:
             for name, text in fact.fields
             if type(value := json.loads(text)) in (int, str)
         ]
-        self._states = deque([(before, start)])
-
-    @property
-    def is_done(self) -> bool:
-        return not self._states
+        self.states = deque([before])
 
     @property
     def has_tried_near_states(self) -> bool:
         """Whether all functions have been tried in each state that one call can create."""
-        return self.is_done or len(self._states[0][0]) > len(self._before) + 1
+        return not self.states or len(self.states[0]) > len(self._before) + 1
 
     def probe_next_state(self) -> None:
         """Try all functions in one more state."""
-        prefix, base = self._states[0]
+        prefix = self.states[0]
         depth = len(prefix) - len(self._before)
-        for case in self._probe_state(prefix, base, self._rows):
+        # The run that led here will not do as a base, because its last call had other ids than it has in a prefix.
+        for case in self._probe_state(prefix, self._run(prefix, [])):
             if case.changes_state and depth < MAX_DEPTH:
-                self._states.append(((*prefix, case.call), case.trial))
-            if depth == 0 and (case.changes_state or self._is_in_memory(case)):
-                self._probe_limit(case)
+                self.states.append((*prefix, case.call))
+            is_in_memory = not case.trial.effects and self._trials.subject.overlaps_calls(case.call.function)
+            if depth == 0 and (case.changes_state or is_in_memory):
+                self._probe_limit(case, instances=1 if is_in_memory else 2)
         # A transfer, for example, has two arguments of one type, and does nothing without two accounts.
-        needs_two = any(map(_has_equal_arguments, self._idle_calls()))
-        if depth == 1 and needs_two and (sibling := _sibling(prefix[-1])):
-            trial = self._run(prefix, [sibling])
-            if trial.answers and not trial.answers[0].error:
-                self._states.append(((*prefix, sibling), trial))
-        self._states.popleft()
+        if depth == 1 and any(map(_has_equal_arguments, self._idle_calls())):
+            for path, key in arguments.varied_leaves(prefix[-1])[:1]:  # the first argument is usually the key
+                self.states.append((*prefix, prefix[-1].replaced(path, arguments.nth_after(key, 1))))
+        self.states.popleft()
+        if not self.states and any(evidence.unreached for evidence in self._trials.evidence.values()):
+            self.states += islice(self._next_spares, 1)
 
     def ranked(self) -> Iterator[Ranked]:
         seen = Counter[str]()
@@ -144,9 +161,12 @@ class Workloads:
             if case.rival is not None:
                 yield Ranked(0, Workload(case.before, (call, case.rival)), False)
                 continue
-            yield Ranked(rank, Workload(case.before, (call, call)), False)
+            # A call that only reads gives the same result however it overlaps with an equal one.
+            writes = any(step.writes and is_about_data(step) for step in case.trial.effects)
+            is_optional = seen[function] > 1 and not writes and not case.changes_state
+            yield Ranked(rank, Workload(case.before, (call, call)), False, is_optional)
             if case.trial.effects:
-                yield Ranked(rank, Workload(case.before, (call,)), True)
+                yield Ranked(rank, Workload(case.before, (call,)), True, is_optional)
             if case.changes_state:
                 yield Ranked(rank + 3, Workload(case.before, (call, call)), True)
                 yield Ranked(rank + 5, Workload(case.before, (call, call, call)), False)
@@ -156,7 +176,7 @@ class Workloads:
                     yield Ranked(rank + 4, workload, True)
                     if partner.function != function:
                         yield Ranked(rank + 5, Workload(case.before, tuple(sorted((call, call, partner)))), False)
-            elif any(step.writes and is_about_data(step) for step in case.trial.effects):
+            elif writes:
                 # The call writes what is there already, but another function may see it half done.
                 for partner in (other for other in self._partners(case) if other.function != function):
                     yield Ranked(rank + 0.25, Workload(case.before, tuple(sorted((call, partner)))), False)
@@ -167,14 +187,10 @@ class Workloads:
         if not self._trials.subject.overlaps_calls(call.function):
             return
         # The last variant differs in all arguments, so it shows any value that one call takes from the other.
-        required = [case.rival or call, *self._variants(case)[-1:]]
+        required = [case.rival or call, *arguments.rivals(call, case.known, self._is_valid)[-1:]]
         for rival in dict.fromkeys([*required, *self._other_calls(case, set(self._trials.subject.signatures))]):
             workload = Workload(case.before, tuple(sorted((call, rival))), shares_instance=True)
             yield Ranked(rank, workload, False, is_optional or rival not in required)
-
-    def _is_in_memory(self, case: Case) -> bool:
-        """Whether a call can race only in the memory of one instance."""
-        return not case.trial.effects and self._trials.subject.overlaps_calls(case.call.function)
 
     def _run(self, before: tuple[Call, ...], calls: Sequence[Call], instances: int = 2) -> Trial:
         script = Script(is_serial=True, is_traced=True, instances=instances)
@@ -185,35 +201,69 @@ class Workloads:
         active = {case.call.function for case in self.cases if case.changes_state} | self.callers.keys()
         return [call for function, call in self.generated.items() if function not in active]
 
-    def _probe_state(self, before: tuple[Call, ...], base: Trial, rows: list[Known]) -> list[Case]:
-        returned: list[Known] = []
-        passed: list[Known] = []
-        for index, answer in reversed(list(enumerate([*base.before, *base.answers]))):
-            returned += arguments.known_in(answer.value, answer.call.function, result_index=index)
-            passed += arguments.known_in(answer.call.payload)
+    def _probe_state(self, before: tuple[Call, ...], base: Trial) -> list[Case]:
+        if base.problem or base.run.error:
+            return []
+        answers = list(enumerate(base.before))[::-1]
+        returned = [
+            one for n, answer in answers for one in known_in(answer.value, answer.call.function, result_index=n)
+        ]
+        passed = [one for _, answer in answers for one in known_in(answer.call.payload)]
         # A number that a call returned, such as a balance, is rarely an argument, unless it is an id.
-        known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *rows]
+        known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *self._rows]
         calls = list(self._examples)
         for generated in self.generated.values():
             call = arguments.bound(generated, known, self._is_valid)
             calls += [call, *arguments.variants(call, known, self._is_valid)]
             if generated in self._idle_calls():
-                calls += [generated, *arguments.with_any(call, [*returned, *passed, *rows])]
-        found = len(self.cases)
+                calls += [generated, *arguments.with_any(call, [*returned, *passed, *self._rows])]
+        found, probed = len(self.cases), []
         for call in dict.fromkeys(calls):
             if call.function not in self.callers and (call in self._examples or self._is_valid(call)):
-                self._probe_call(before, base, call, known)
-        for function, generated in self.generated.items() if before == self._before else ():
-            for call in filter(self._is_valid, arguments.with_zero(arguments.bound(generated, known, self._is_valid))):
-                if function not in self.callers and self._trials.evidence[function].unreached:
-                    self._probe_call(before, base, call, known)
-        return self.cases[found:]
+                trial = self._run(before, [call])
+                if trial.problem or trial.run.error:
+                    self._trials.evidence[call.function].gaps.append(trial.problem or str(trial.run.error))
+                else:
+                    probed.append(self._keep_if_new(Case(before, call, trial, known), base))
+        for function in (function for function in self.generated if function not in self.callers):
+            parents = [case for case in self.cases[found:] if case.call.function == function]
+            if self._trials.evidence[function].unreached:  # an old path may lead further in this state
+                parents = parents or [case for case in probed if case.call.function == function][:1]
+            self._steer([case for case in parents if not case.has_failed] or parents[:1], base)
+        return [case for case in self.cases[found:] if case.rival is None]
 
-    def _probe_call(self, before: tuple[Call, ...], base: Trial, call: Call, known: list[Known]) -> None:
-        trial = self._run(before, [call])
-        if trial.problem or trial.run.error:
-            self._trials.evidence[call.function].gaps.append(trial.problem or str(trial.run.error))
-            return
+    def _steer(self, parents: list[Case], base: Trial) -> None:
+        """Change the arguments of some cases, and then those of the resulting cases while a branch is uncovered."""
+        subject, tried = self._trials.subject, {parent.call: parent for parent in parents}
+        for parent in parents:
+            executed, found = self._trials.evidence[parent.call.function].executed, len(self.cases)
+            is_uncovered = any(uncovered_branches(executed, in_handlers=False))
+            if parent.is_steered and not is_uncovered:
+                return
+            experiment = partial(self._experiment, parent, base, tried)
+            paths = {path for path, _ in leaves(parent.call.payload)}
+            for call in steering.with_choices(subject, parent.call, parent.trial):
+                experiment(call := arguments.with_plausible_texts(subject, call))
+                experiment(arguments.bound(call, parent.known, self._is_valid, kept=paths))
+            for calls in steering.with_numbers(parent.call, parent.trial, base.state, is_thorough=is_uncovered):
+                group = list(filter(None, map(experiment, calls)))
+                # Two calls that each just fit a limit, such as the whole balance, must not both succeed.
+                if len({_arcs_of(case) for case in group}) > 1:
+                    self.cases += [case._replace(rival=case.call) for case in group if case.changes_state][:1]
+            new = {case.call: case for case in self.cases[found:] if not case.has_failed}
+            parents += [case for call, case in new.items() if all(call != other.call for other in parents)]
+
+    def _experiment(self, parent: Case, base: Trial, tried: dict[Call, Case], call: Call) -> Case | None:
+        """Run a changed call, unless that is pointless, and keep it if it reaches something new."""
+        if call not in tried and self._experiments[call.function] < MAX_EXPERIMENTS and self._is_valid(call):
+            self._experiments[call.function] += 1
+            if trial := self._trials.experiment(Workload(parent.before, (call,)), parent.trial):
+                tried[call] = self._keep_if_new(Case(parent.before, call, trial, parent.known, is_steered=True), base)
+        return tried.get(call)
+
+    def _keep_if_new(self, case: Case, base: Trial) -> Case:
+        """Compare a case with the state before it, `base`, and return it with `changes_state`."""
+        call, trial = case.call, case.trial
         [answer] = trial.answers
         if answer.error:
             self.problems.setdefault(call.function, f"every call raised, such as {answer.error}: {answer.value}")
@@ -228,24 +278,41 @@ class Workloads:
         replaced = [fact for fact in old - new if not any(counter.is_stored_as(fact) for counter in counters)]
         changes = tuple(frozenset(fact.kind for fact in facts) for facts in (replaced, new - old))
         file_changes = bool(base.files - trial.files), bool(trial.files - base.files)
+        case = case._replace(changes_state=old != new or any(file_changes))
         path = call.function, answer.error, changes, file_changes, tuple(map(path_of, trial.executions))
-        if path not in self._paths or (call in self._examples and all(case.call != call for case in self.cases)):
-            self._paths.add(path)
-            self.cases.append(Case(before, call, trial, known, old != new or any(file_changes)))
+        # The optional fields of an update may all take the same branches, and still undo each other.
+        updated = {field for fact in new - old for field in fact.fields}.difference(*(fact.fields for fact in replaced))
+        details = {*_arcs_of(case), (call.function, frozenset(name for name, _ in updated if replaced))}
+        if path not in self._reached or (call in self._examples and all(other.call != call for other in self.cases)):
+            self.cases.append(case)
+        elif case.is_steered and case.changes_state:
+            rivals = [] if details <= self._reached else [call, *self._call_before(case)]
+            self.cases += [case._replace(rival=rival) for rival in rivals]
+            self._spare_states.append((*case.before, call))
+        self._reached.update(details, [path])
+        return case
 
-    def _probe_limit(self, case: Case) -> None:
+    def _call_before(self, case: Case) -> list[Call]:
+        """Return the call of the same function that was kept last in a case's state and changes it, if there is one."""
+        earlier = takewhile(lambda other: other.trial is not case.trial, self.cases)
+        same = (other for other in earlier if (other.before, other.call.function) == (case.before, case.call.function))
+        return [other.call for other in same if other.changes_state][-1:]
+
+    def _probe_limit(self, case: Case, instances: int) -> None:
         """Repeat a call until its path or its constant answer changes, and add the case in which one place is left."""
         series = [[case.call] * MAX_REPEATS]
         for path, value in arguments.varied_leaves(case.call):
-            series.append([case.call.replaced(path, arguments.nth_after(value, n)) for n in range(MAX_REPEATS)])
+            # A digit wraps around, and a call that recurs would pass for a limit.
+            varied = (case.call.replaced(path, arguments.nth_after(value, n)) for n in range(MAX_REPEATS))
+            series.append(list(dict.fromkeys(varied)))
         for calls in series:
-            trial = self._run(case.before, calls, instances=1 if self._is_in_memory(case) else 2)
+            trial = self._run(case.before, calls, instances)
             name = f"{self._trials.subject.name}.{case.call.function}"
             paths = [(one.outcome, path_of(one)) for one in trial.executions if one.function == name]
-            values = [answer.value for answer in trial.answers]
-            for index in range(2, len(paths) if len(paths) == len(values) == len(calls) else 0):
-                was_constant = values[:index] == values[:1] * index
-                if paths[index] != paths[index - 1] or (was_constant and values[index] != values[0]):
+            results = [answer.value for answer in trial.answers]
+            for index in range(2, len(paths) if len(paths) == len(results) == len(calls) else 0):
+                was_constant = results[:index] == results[:1] * index
+                if paths[index] != paths[index - 1] or (was_constant and results[index] != results[0]):
                     before = (*case.before, *calls[: index - 1])
                     self.cases.append(case._replace(before=before, call=calls[index - 1], rival=calls[index]))
                     return
@@ -254,28 +321,27 @@ class Workloads:
         """Yield the other calls that may conflict with a case's call."""
         data = _data_of(case.trial.effects)
         functions = {other.call.function for other in self.cases if data & _data_of(other.trial.effects)}
-        yield from self._variants(case)
+        yield from arguments.rivals(case.call, case.known, self._is_valid)
+        yield from self._call_before(case) if case.is_steered else ()
         yield from self._other_calls(case, functions)
-
-    def _variants(self, case: Case) -> list[Call]:
-        single = arguments.variants(case.call, case.known, self._is_valid)
-        return [*single, *arguments.all_varied(case.call, case.known, self._is_valid)]
 
     def _other_calls(self, case: Case, functions: set[str]) -> Iterator[Call]:
         """Yield the examples of the `functions`, and generated calls of those that are not the case's own."""
         functions = functions - self.callers.keys()
-        known = [*arguments.known_in(case.call.payload), *case.known]
+        known = [*known_in(case.call.payload), *case.known]
         yield from (call for call in self._examples if call.function in functions and call != case.call)
         for function in sorted(functions & self.generated.keys() - {case.call.function}):
-            probed = [
-                other.call for other in self.cases if (other.before, other.call.function) == (case.before, function)
-            ]
-            yield from dict.fromkeys([arguments.bound(self.generated[function], known, self._is_valid), *probed[-1:]])
+            probed = [other for other in self.cases if (other.before, other.call.function) == (case.before, function)]
+            plain = [other.call for other in probed if not other.is_steered and other.rival is None]
+            steered = [other.call for other in probed if other.is_steered and other.changes_state and not other.rival]
+            yield from dict.fromkeys(
+                [arguments.bound(self.generated[function], known, self._is_valid), *plain[-1:], *steered]
+            )
 
 
-def _sibling(call: Call) -> Call | None:
-    """Return the call with another value in its first argument, which is usually the key."""
-    return next((call.replaced(path, arguments.nth_after(key, 1)) for path, key in arguments.varied_leaves(call)), None)
+def _arcs_of(case: Case) -> frozenset[Hashable]:
+    own = ((code, visits) for code, visits in case.trial.executed.items() if is_user_file(code.co_filename))
+    return frozenset((case.call.function, code, arc) for code, visits in own for arc in visits.arcs)
 
 
 def _has_equal_arguments(call: Call) -> bool:

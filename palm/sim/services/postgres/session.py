@@ -67,7 +67,7 @@ class Session:
                 f"{description[: _MAX_SHOWN_CHARACTERS // 2]} ... {description[-_MAX_SHOWN_CHARACTERS // 2 :]}"
             )
         execute = partial(self._backend.submit, Batch([*map(_rewrite, messages)], description))
-        return Request(description, writes, execute, statements)
+        return Request(description, writes, execute, statements, self._backend.is_in_transaction)
 
     def close(self) -> None:
         self._backend.close()

@@ -225,6 +225,7 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keywo
     with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
         if effect is not None:
             effect.statements = [(sql, parameters)]
+            effect.is_in_transaction = connection._has_own_transaction()
         if state.user is not process:
             _retrying(partial(_check_unused, connection, process), process, state.timeout_ns)
             state.user = process

@@ -156,8 +156,9 @@ class ProcessGlobals:
     def _save(self) -> list[Contents]:
         saved = self._saved[self._current]
         for index, part in enumerate(self.parts):
-            contents = part.read()
-            if contents is not saved[index] and not is_same(contents, saved[index]):
+            contents, old = part.read(), saved[index]
+            # This is `is_same` without the cost of a call, because it runs for every part at every switch.
+            if contents is not old and (len(contents) != len(old) or any(map(is_not, contents, old))):
                 saved[index] = contents
         return saved
 

@@ -1,1 +1,1 @@
-"""Works out which of a function's possible writes its calls have reached."""
+"""Works out which of a function's branches and possible writes its calls have reached."""

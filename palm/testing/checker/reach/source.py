@@ -1,21 +1,18 @@
-"""Finds the syntax trees of code objects, and the expressions of their instructions."""
+"""Finds the syntax trees of code objects, and tells which of their nodes have run."""
 
 from __future__ import annotations
 
 import ast
-import dis
 import linecache
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from types import CodeType
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
-End = tuple[int | None, int | None]
-"""The line and column at which an expression ends."""
-
-_ITEM_METHODS = {ast.Store: "__setitem__", ast.Del: "__delitem__"}
+Span = tuple[tuple[int, int], tuple[int, int]]
+"""The line and column at which a piece of source begins, and those at which it ends."""
 
 
 @cache
@@ -38,19 +35,22 @@ def definitions_of(code: CodeType) -> list[Definition]:
     ]
 
 
-def body_of(definition: Definition) -> list[ast.AST]:
-    return [definition.body] if isinstance(definition, ast.Lambda) else list(definition.body)
+def nodes_in(function: CodeType | Definition, skipped: tuple[type, ...] = ()) -> Iterator[ast.AST]:
+    """Yield the nodes of a function's body in order, without those of the `skipped` classes and their children."""
+    for one in definitions_of(function) if isinstance(function, CodeType) else [function]:
+        yield from _walk([one.body] if isinstance(one, ast.Lambda) else one.body, skipped)
 
 
-def nodes_in(definition: Definition) -> Iterator[ast.AST]:
-    return (node for statement in body_of(definition) for node in ast.walk(statement))
+def _walk(nodes: Iterable[ast.AST], skipped: tuple[type, ...]) -> Iterator[ast.AST]:
+    for node in (node for node in nodes if not isinstance(node, skipped)):
+        yield from (node, *_walk(ast.iter_child_nodes(node), skipped))
 
 
-def as_call(node: ast.AST) -> ast.Call | None:
-    """Return the call that a node makes. `cache[key] = value` calls `cache.__setitem__`."""
-    if isinstance(node, ast.Subscript) and (method := _ITEM_METHODS.get(type(node.ctx))):
-        return ast.copy_location(ast.Call(ast.Attribute(node.value, method, ast.Load()), [], []), node)
-    return node if isinstance(node, ast.Call) else None
+def callee_of(node: ast.AST) -> ast.expr | None:
+    """Return the expression that a node calls. `cache[key] = value` calls `cache.__setitem__`."""
+    if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
+        return ast.Attribute(node.value, "__setitem__" if isinstance(node.ctx, ast.Store) else "__delitem__")
+    return node.func if isinstance(node, ast.Call) else None
 
 
 def dotted_name(node: ast.AST) -> str:
@@ -61,27 +61,15 @@ def dotted_name(node: ast.AST) -> str:
     return node.id if isinstance(node, ast.Name) else ""
 
 
-def end_of(node: ast.expr) -> End:
-    return node.end_lineno, node.end_col_offset
+def spans_of(code: CodeType, offsets: Container[int] | None = None) -> set[Span]:
+    """Return the source of a function's instructions, or of those at some offsets."""
+    chosen = (place for index, place in enumerate(code.co_positions()) if offsets is None or 2 * index in offsets)
+    return {((line, column or 0), (end_line or 0, end or 0)) for line, end_line, column, end in chosen if line}
 
 
-def call_ends(code: CodeType) -> dict[int, End]:
-    """Return the end of the call of each instruction that calls or awaits, by offset."""
-    return _call_ends(code, code.co_filename)  # code objects from different files can be equal
-
-
-@cache
-def _call_ends(code: CodeType, file: str) -> dict[int, End]:
-    ends: dict[int, End] = {}
-    start, end = None, None
-    for instruction in dis.get_instructions(code, show_caches=True):
-        # An instruction with a large argument is traced at its prefix.
-        start = instruction.offset if start is None else start
-        is_call = instruction.opname.startswith(("CALL", "SEND", "STORE_SUBSCR", "DELETE_SUBSCR"))
-        if instruction.opname != "CACHE":  # the frame of a caller can point at the cache that follows its call
-            place = instruction.positions
-            end = (place.end_lineno, place.end_col_offset) if is_call and place else None
-        if end is not None:
-            ends[start] = ends[instruction.offset] = end
-        start = start if instruction.opname == "EXTENDED_ARG" else None
-    return ends
+def contains_any(node: ast.expr | ast.stmt, spans: Iterable[Span]) -> bool:
+    """Whether some instruction is part of a statement, or makes a call. That of a `with` or an `and` can end where a
+    call ends, but begins before it.
+    """
+    start, end = (node.lineno, node.col_offset), (node.end_lineno or 0, node.end_col_offset or 0)
+    return any(start <= first and (last <= end if isinstance(node, ast.stmt) else last == end) for first, last in spans)

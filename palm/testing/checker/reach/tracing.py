@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import ast
 import sys
-from collections import ChainMap, defaultdict
-from collections.abc import Container, Iterator, Mapping
+from collections import ChainMap
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache
-from inspect import getattr_static
+from math import inf
 from types import CodeType, FrameType
 from typing import Any
 
 from palm.sim.user_code.origin import current_message, is_importing
-from palm.sim.user_code.patching.references import attributes_of, instances_of
-from palm.sim.user_code.user_files import is_library
-from palm.testing.checker.reach.referents import MISSING, Callee, Choice, callee_of, choices_in, is_traced
-from palm.testing.checker.reach.source import Definition, as_call, definitions_of, dotted_name, nodes_in
+from palm.sim.user_code.user_files import is_user_file
+from palm.testing.checker.frameworks import is_traced
+from palm.testing.checker.reach.referents import Referent, compared_at, referents_in
 
-_CONSTANT_TYPES = (type(None), bool, int, float, str, bytes)
+
+class Exhausted(BaseException):
+    """Ends a call that has run too many instructions. The user's `except Exception` must not catch it."""
 
 
 @dataclass(slots=True)
@@ -27,28 +26,22 @@ class Visits:
     """The coverage of one function that has been called.
 
     Attributes:
-        offsets: The instructions that have run.
-        callees: The known targets of the dotted names that it calls.
-        choices: The functions that it refers to without calling them by name, and the expressions that do so.
-        callers: The code and offset of each call of it. Only libraries have this.
-        values: The values of its parameters and of the attributes of `self` that its conditions use, with MISSING for
-            those that are not constants. Only libraries have this.
-        classes: The classes of those attributes.
+        arcs: The offsets of each two instructions that have run in succession.
+        referents: What the expressions in its source refer to.
+        compared: The strings and numbers in each of its comparisons. Only the user's functions have them.
+        instructions: How many instructions have run.
     """
 
-    offsets: set[int] = field(default_factory=set)
-    callees: set[tuple[str, Callee]] = field(default_factory=set)
-    choices: set[tuple[ast.expr, Choice]] = field(default_factory=set)
-    callers: set[tuple[CodeType, int]] = field(default_factory=set)
-    values: set[tuple[str, Any]] = field(default_factory=set)
-    classes: set[tuple[str, type]] = field(default_factory=set)
+    arcs: set[tuple[int, int]] = field(default_factory=set)
+    referents: set[Referent] = field(default_factory=set)
+    compared: list[list[object]] = field(default_factory=list)
+    instructions: int = 0
 
     def add(self, other: Visits) -> bool:
-        """Add the visits of another run, and return whether any of them is new."""
-        pairs = [(getattr(self, name), getattr(other, name)) for name in self.__slots__]
-        is_new = any(not theirs <= ours for ours, theirs in pairs)
-        for ours, theirs in pairs:
-            ours.update(theirs)
+        """Add the coverage of another run, and return whether any of it is new."""
+        is_new = not (other.arcs <= self.arcs and other.referents <= self.referents)
+        self.arcs |= other.arcs
+        self.referents |= other.referents
         return is_new
 
 
@@ -56,35 +49,38 @@ Executed = dict[CodeType, Visits]
 
 
 @contextmanager
-def tracing(executed: Executed, known: Container[CodeType] = ()) -> Iterator[None]:
-    """Record the code that handles messages during the `with` block. Looking up names is slow, so that is skipped for
-    the `known` functions.
+def tracing(executed: Executed, max_instructions: float = inf) -> Iterator[None]:
+    """Record the code that handles messages during the `with` block. A function that runs
+    more than `max_instructions` in all raises Exhausted.
     """
-    looked_up: dict[CodeType, set[int]] = defaultdict(set)
-    """For each function, the exits at which its names have been looked up. Each exit may have other variables."""
+    looked_up: set[tuple[CodeType, str, int]] = set()
+    """The lines and exits at which names have been looked up. Each exit may have other variables."""
 
     def on_call(frame: FrameType, event: str, argument: object) -> Any:
         file = frame.f_globals.get("__file__") or "<none>"  # reading `f_code` calls the audit hooks
-        if not _is_traced(file):
+        if not is_traced(file) or (frame.f_code not in executed and (current_message() is None or is_importing())):
             return None
-        code = frame.f_code
-        if code not in executed and (current_message() is None or is_importing()):
-            return None
-        visits = executed.get(code) or executed.setdefault(code, Visits())
-        if is_library(file) and frame.f_back is not None:
-            visits.callers.add((frame.f_back.f_code, frame.f_back.f_lasti))
-            _note_values(visits, code, frame.f_locals)
+        code, last_offset = frame.f_code, -1
+        visits = executed.setdefault(code, Visits())
 
-        def on_instruction(frame: FrameType, event: str, argument: object) -> Any:
+        def on_event(frame: FrameType, event: str, argument: object) -> Any:
+            nonlocal last_offset
             if event == "opcode":
-                visits.offsets.add(frame.f_lasti)
-            elif event == "return" and code not in known and frame.f_lasti not in looked_up[code]:
-                looked_up[code].add(frame.f_lasti)
-                _note_referents(visits, code, ChainMap(dict(frame.f_locals), frame.f_globals, frame.f_builtins))
-            return on_instruction
+                visits.arcs.add((last_offset, last_offset := frame.f_lasti))
+                visits.instructions += 1
+                if visits.instructions > max_instructions:
+                    raise Exhausted
+            elif (code, event, frame.f_lasti) not in looked_up:
+                looked_up.add((code, event, frame.f_lasti))
+                variables = ChainMap(dict(frame.f_locals), frame.f_globals, frame.f_builtins)
+                if event == "line":
+                    visits.compared += compared_at(code, frame.f_lineno, variables)
+                else:
+                    visits.referents.update(referents_in(code, variables))
+            return on_event
 
-        frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_instruction, False, True
-        return on_instruction
+        frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_event, is_user_file(file), True
+        return on_event
 
     previous = sys.gettrace()
     sys._getframe().f_trace_opcodes = True  # Python 3.12 reports instructions only if a frame has asked beforehand
@@ -93,54 +89,3 @@ def tracing(executed: Executed, known: Container[CodeType] = ()) -> Iterator[Non
         yield
     finally:
         sys.settrace(previous)
-
-
-_is_traced = cache(is_traced)
-
-
-def _note_referents(visits: Visits, code: CodeType, variables: Mapping[str, Any]) -> None:
-    for definition in definitions_of(code):
-        callees = ((name, callee_of(name, variables)) for name in _called_names(definition))
-        visits.callees.update((name, callee) for name, callee in callees if callee)
-        visits.choices.update(choices_in(definition, variables))
-
-
-def _note_values(visits: Visits, code: CodeType, variables: Mapping[str, Any]) -> None:
-    for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
-        visits.values.add((name, as_constant(variables.get(name, MISSING))))
-    for attribute in _tested_attributes(code) if "self" in variables else ():
-        own = getattr_static(variables["self"], attribute, MISSING)
-        kind: type = type(variables["self"])
-        is_decisive = as_constant(own) is not MISSING or (own is not MISSING and "isinstance" in code.co_names)
-        others = _attributes_of_instances(kind).get(attribute, ()) if is_decisive else ()
-        for constant, value_class in ((as_constant(own), type(own)), *others):
-            visits.values.add((f"self.{attribute}", constant))
-            visits.classes.add((f"self.{attribute}", value_class))
-
-
-def as_constant(value: Any) -> Any:
-    """Return a value if it is immutable, and otherwise MISSING."""
-    return value if type(value) in _CONSTANT_TYPES else MISSING
-
-
-@cache
-def _attributes_of_instances(kind: type) -> dict[str, set[tuple[Any, type]]]:
-    """Return the attributes' constants and classes in all objects of a class, because a call may choose any of them."""
-    values = defaultdict(set)
-    for instance in instances_of(kind):
-        for value, _, _, name in attributes_of(instance):
-            attribute = getattr(name, "__name__", name)  # the key of a slot is its descriptor
-            values[attribute].add((as_constant(value), type(value)))
-    return values
-
-
-@cache
-def _called_names(definition: Definition) -> set[str]:
-    return {dotted_name(call.func) for node in nodes_in(definition) if (call := as_call(node))} - {""}
-
-
-@cache
-def _tested_attributes(code: CodeType) -> set[str]:
-    nodes = [node for definition in definitions_of(code) for node in nodes_in(definition)]
-    tested = [part for node in nodes if isinstance(node, ast.If | ast.IfExp) for part in ast.walk(node.test)]
-    return {one.attr for one in tested if isinstance(one, ast.Attribute) and dotted_name(one.value) == "self"}

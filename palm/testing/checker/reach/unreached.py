@@ -1,22 +1,23 @@
-"""Finds the code that may write and that no run has reached, so that a function which declines every call is no pass.
+"""Finds the code that no run has reached, so that a function which declines every call is no pass.
 
-The unit is the call and not the line, because `is_valid(code) and spend(code)` is one line. A function that is only
-referred to, as in a table of handlers, counts as a call that was not made.
+The unit of a write is the call and not the line, because `is_valid(code) and spend(code)` is one line. A function that
+is only referred to, as in a table of handlers, counts as a call that was not made.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
+from itertools import groupby
+from types import CodeType
 from typing import NamedTuple
 
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import is_user_file
-from palm.testing.checker.reach.settings import Settings
-from palm.testing.checker.reach.source import as_call, body_of, call_ends, definitions_of, end_of
+from palm.testing.checker.reach.source import Span, callee_of, contains_any, nodes_in, spans_of
 from palm.testing.checker.reach.tracing import Executed
-from palm.testing.checker.reach.writing_calls import WritingCalls
+from palm.testing.checker.reach.writes import Writes
 
 
 class Unreached(NamedTuple):
@@ -27,51 +28,36 @@ class Unreached(NamedTuple):
 
 
 def unreached_writes(executed: Executed, *, in_handlers: bool) -> list[Unreached]:
-    """Return the calls and functions that may write and have never run, the user's own first.
-
-    Args:
-        executed: The code that has run.
-        in_handlers: Whether to include the calls in `except` blocks.
+    """Return the calls and functions that may write and have never run, the user's own first. `in_handlers` says
+    whether to include `except` blocks.
     """
-    made = {
-        (code.co_filename, end)
-        for code, visits in executed.items()
-        for offset, end in call_ends(code).items()
-        if offset in visits.offsets
-    }
-    settings, writing = Settings(executed), WritingCalls(executed)
+    writes, found = Writes(executed), set()
     entered_methods = {code.co_name for code in executed} - {"__init__"}
-    found = set()
     for code, visits in executed.items():
-        file, outcome_of = code.co_filename, partial(settings.outcome_of, code=code)
-        live = {node for one in definitions_of(code) for node in _live_nodes(body_of(one), outcome_of, in_handlers)}
-        for call in filter(None, map(as_call, live)):
-            if (file, end_of(call)) not in made and writing.may_write(call, code):
-                found.add(Unreached(SourceLine(file, call.lineno), code.co_name))
-        for expression, (other, is_method) in visits.choices:
-            is_candidate = expression in live and (other.co_name in entered_methods or not is_method)
-            if is_candidate and other not in executed and writing.function_may_write(other):
+        file, spans = code.co_filename, _spans_in(code.co_filename, executed)
+        nodes = set(nodes_in(code, (ast.Raise, ast.Assert, *([] if in_handlers else [ast.ExceptHandler]))))
+        for node in nodes:
+            if isinstance(node, ast.Call | ast.Subscript) and not contains_any(node, spans) and writes.call(node, file):
+                found.add(Unreached(SourceLine(file, node.lineno), code.co_name))
+        for node, other, is_method in visits.referents:
+            if not isinstance(other, CodeType) or other in executed or node not in nodes or callee_of(node):
+                continue
+            if (not is_method or other.co_name in entered_methods) and writes.function(other, other.co_filename):
                 found.add(Unreached(SourceLine(other.co_filename, other.co_firstlineno), other.co_name))
     return sorted(found, key=lambda one: (not is_user_file(one.line.file), one))
 
 
-def _live_nodes(
-    block: list[ast.AST], outcome_of: Callable[[ast.expr], bool | None], in_handlers: bool
-) -> Iterator[ast.AST]:
-    """Yield the nodes that some call could reach, except those that only build an exception."""
-    for node in block:
-        if isinstance(node, ast.Raise | ast.Assert) or (isinstance(node, ast.ExceptHandler) and not in_handlers):
-            continue
-        yield node
-        if isinstance(node, ast.If | ast.IfExp) and (outcome := outcome_of(node.test)) is not None:
-            taken = node.body if outcome else node.orelse
-            branch: list[ast.AST] = [*taken] if isinstance(taken, list) else [taken]
-            yield from _live_nodes(branch, outcome_of, in_handlers)
-            if branch and isinstance(branch[-1], ast.Return):
-                return
-            continue
-        for _, value in ast.iter_fields(node):
-            children = [
-                child for child in (value if isinstance(value, list) else [value]) if isinstance(child, ast.AST)
-            ]
-            yield from _live_nodes(children, outcome_of, in_handlers)
+def uncovered_branches(executed: Executed, *, in_handlers: bool = True) -> Iterator[SourceLine]:
+    """Yield the first line of each branch that has never run, in those of the user's functions that have."""
+    for code in (code for code in executed if is_user_file(code.co_filename)):
+        compiled = spans_of(code)  # a docstring, for example, has no instructions
+        nodes = nodes_in(code, () if in_handlers else (ast.ExceptHandler,))
+        statements = (node for node in nodes if isinstance(node, ast.stmt) and contains_any(node, compiled))
+        groups = groupby(statements, partial(contains_any, spans=_spans_in(code.co_filename, executed)))
+        yield from (SourceLine(code.co_filename, next(group).lineno) for has_run, group in groups if not has_run)
+
+
+def _spans_in(file: str, executed: Executed) -> set[Span]:
+    """Return the source that has run. A comprehension has its own code object, but is part of the outer function."""
+    own = (code for code in executed if code.co_filename == file)
+    return {span for code in own for span in spans_of(code, {offset for _, offset in executed[code].arcs})}

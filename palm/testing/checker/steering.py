@@ -1,0 +1,66 @@
+"""Changes one argument of a call that has run, so that it may take another branch of its function."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from itertools import chain, zip_longest
+from typing import Any
+
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.type_hints import parameters_of
+from palm.testing.checker.arguments import name_of
+from palm.testing.checker.calls import Call, leaves
+from palm.testing.checker.constraints import alternatives
+from palm.testing.checker.state import Fact
+from palm.testing.checker.subject import Subject
+from palm.testing.checker.trials import Trial
+
+MAX_NUMBER = 10_000_000
+"""Larger numbers are mostly times, and as the size of a list they could use up the memory."""
+MAX_NUMBERS = 4
+"""How many numbers are tried in one argument of one call, each with its two neighbours."""
+
+_KEY = re.compile(r"(.*_)?(id|pk)")
+
+
+def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
+    """Yield calls with each value of a `Literal`, an enum or a union, with each optional parameter or field, and with
+    each string that the function has compared an argument with.
+    """
+    signature, payload = subject.signatures[call.function], call.payload
+    if options_of(signature.receiver).rpc:
+        hints = parameters_of(signature.receiver, call.function).hints
+        groups = [[{**payload, name: one} for one in alternatives(hints[name], payload.get(name))] for name in hints]
+        # The parameters take turns, so that a long enum cannot use up the runs.
+        yield from (Call.of(call.function, one) for one in chain(*zip_longest(*groups)) if one is not None)
+    elif subject.takes_json(call.function):
+        yield from (Call.of(call.function, one) for one in alternatives(signature.payload.type, payload))
+    for path, leaf in leaves(payload):
+        yield from (call.replaced(path, one) for one in _compared_with(leaf, trial) if type(one) is type(leaf) is str)
+
+
+def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough: bool) -> Iterator[list[Call]]:
+    """Yield groups of calls with a number, the one above it and the one below it.
+
+    The numbers are those that the function has compared an argument with. If `is_thorough`, they include zero, those
+    of its other comparisons, and those in the tables and keys of `state` that it has used.
+    """
+    used = " ".join(f"{step.description} {step.statements}" for step in trial.effects)
+    read = [text for fact in state if fact.place in used for name, text in fact.fields if not _KEY.fullmatch(name)]
+    compared = [value for visits in trial.executed.values() for operands in visits.compared for value in operands]
+    for path, leaf in leaves(call.payload):
+        if type(leaf) in (int, float) and not _KEY.fullmatch(name_of(path, "")):
+            values: list[Any] = [
+                *_compared_with(leaf, trial),
+                *([0, *compared, *map(json.loads, read)] if is_thorough else []),
+            ]
+            numbers = (type(leaf)(one) for one in values if type(one) in (int, float) and abs(one) <= MAX_NUMBER)
+            for number in [number for number in dict.fromkeys(numbers) if number != leaf][:MAX_NUMBERS]:
+                yield [call.replaced(path, number + distance) for distance in (0, 1, -1)]
+
+
+def _compared_with(value: object, trial: Trial) -> list[Any]:
+    comparisons = (operands for visits in trial.executed.values() for operands in visits.compared)
+    return [other for operands in comparisons if value in operands for other in operands]
