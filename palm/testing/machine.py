@@ -85,7 +85,7 @@ class PalmMachine(RuleBasedStateMachine):
         super().__init_subclass__(**rest)
         cls.TestCase.settings = SETTINGS
         cls.__outcomes, cls.__is_test_case = Counter(), False
-        cls.TestCase.setUp = lambda case: cls.__on_test_case(case)
+        cls.TestCase.setUp = lambda self: cls.__on_test_case(self)  # type: ignore[method-assign]  # it is generated
 
     @classmethod
     def __on_test_case(cls, case: Any) -> None:
