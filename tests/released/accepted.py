@@ -131,6 +131,15 @@ PACKAGED_ETCD_IS_USED = Difference(
     "0.4.0 refused to run, and asked for etcd, although it was installed.",
     ("tests/cli/test_simulate.py::test_real_world_without_etcd_says_what_to_install",),
 )
+LIBRARY_WRITE_IS_A_NOTE = Difference(
+    "`palm check` lists a library's unreached write as a note, once the function has changed data",
+    "0.6.0 left correct servers unchecked because they did not use a library's optional features.",
+    (
+        "tests/check/test_properties.py::test_race_that_no_call_reaches_passes_at_no_budget",
+        "tests/check/test_reach.py::test_branch_of_a_library_matters_unless_a_constant_switches_it_off",
+        "tests/check/test_reach.py::test_branch_of_a_library_matters_unless_a_django_setting_switches_it_off",
+    ),
+)
 
 ACCEPTED = (
     FINISHES_WORK,
@@ -153,4 +162,5 @@ ACCEPTED = (
     NEIGHBOUR_DECIDES_NO_FATE,
     TASK_IS_NO_JOB,
     PACKAGED_ETCD_IS_USED,
+    LIBRARY_WRITE_IS_A_NOTE,
 )
