@@ -45,6 +45,7 @@ from palm.named_jobs.connector import Connector, Output
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.outbox import output_id, write_isolating_rejections
 from palm.named_jobs.progress import Ending, Progress
+from palm.named_jobs.pruning import allow_pruning
 from palm.named_jobs.ranks import Ranks
 from palm.named_jobs.records import (
     BYTES,
@@ -327,6 +328,7 @@ class Commit:
         if retried:  # those that have failed again get a new row below
             rows = [(self._id, sequence) for sequence in retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
+            allow_pruning(tx, self._id, {shared.retrying[sequence].start for sequence in retried})
 
         for start, (sequences, endings) in groups.items():
             if errors:

@@ -23,6 +23,7 @@ from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
+from palm.named_jobs.pruning import prune
 from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.reduction import ReductionSender
@@ -249,7 +250,7 @@ class NamedJobRunner:
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
-                shared.transact(partial(_prune, claim.job, shared.acked, time.time() - keep_s))
+                shared.transact(partial(prune, claim.job, shared.acked, time.time() - keep_s))
         shared.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
         if not isinstance(shared.error, JournalError):
             with suppress(JournalError, JobTakenOver):
@@ -335,20 +336,3 @@ def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
         [key, key],
     ):
         tx.execute("UPDATE palm_jobs SET state = 'stopped' WHERE id = ?", [key])
-
-
-def _prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
-    """Delete inputs and results that are older than `before`.
-
-    A chunk of inputs is kept if any message in the chunk has failed, or if a sink may still reject the results of any
-    message in the chunk.
-    """
-    [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
-    tx.execute(
-        "DELETE FROM palm_inputs WHERE job = ? AND read_at < ? AND stop <= ? AND NOT EXISTS ("
-        "SELECT 1 FROM palm_failures "
-        "WHERE job = palm_inputs.job AND sequence >= palm_inputs.start AND sequence < palm_inputs.stop)",
-        [job.id, before, acked if lowest is None else min(acked, lowest)],
-    )
-    tx.execute("DELETE FROM palm_emitted WHERE job = ? AND emitted_at < ? AND failures = 0", [job.id, before])
-    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", [job.id, before])

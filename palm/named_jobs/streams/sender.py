@@ -79,6 +79,8 @@ class StreamSender:
         self._job = job
         self._stages = _stages_of(job, kinds)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
+        for stage in list(self._windows)[:-1]:
+            stage.feeds_windows = True
         self._size, self._retry_size = BatchSize(), BatchSize()
         self._ranked_from = 1 + max(stage.index for stage in self._stages if not isinstance(stage, StatelessStages))
         """The index in the route at which events get their ranks."""
@@ -219,16 +221,20 @@ class StreamSender:
             size.record(len(rows), time.monotonic() - started_at, changes.size_bytes)
 
     def _close_idle_windows(self) -> None:
+        pending: list[WindowedStage] = []  # the earlier stages whose `idle` has yet to close their windows
         for stage in self._windows:
-            if stage.has_open_windows and stage.window.idle_s is not None:
-                # Close nothing while inputs are pending, since they may belong to these windows. Later stages must stay
-                # open too, because they will receive this stage's results.
-                if self._job.source_wait_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
-                    return
-                if stage.awaits_unread_records:  # the brokers may be unreachable
-                    return
+            if not stage.has_open_windows or stage.window.idle_s is None:
+                continue
+            is_idle = self._job.source_wait_s() - stage.last_event_at >= stage.window.idle_s
+            if is_idle and pending:
+                stage.close_before(pending)
+            # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
+            elif is_idle and not (self._job.has_backlog() or stage.awaits_unread_records):
                 stage.close_all(is_finished=False)
+            if is_idle:
                 self._emit_closed_windows()
+            if stage.has_open_windows:
+                pending.append(stage)
 
     # -- one batch ----------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, compress, filterfalse, takewhile
 from math import inf
-from operator import ne, not_
+from operator import attrgetter, ne, not_
 from typing import Any, Callable, Sequence, TypeVar
 
 import msgspec
@@ -52,6 +52,8 @@ NO_WINDOW = "no window"
 """The journal stores a description of each stateful stage's windows. A keyed stage has no windows, so this placeholder
 is stored for it.
 """
+
+NO_CORRECTION = "its result cannot be corrected, because a later window would count the other events twice"
 
 
 @dataclass(slots=True)
@@ -166,6 +168,8 @@ class WindowedStage:
         """Whether the journal may hold closed windows whose results have not been emitted yet."""
         self.has_open_windows = True
         """Whether the stage may still have time windows that have not been closed."""
+        self.feeds_windows = False
+        """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
         self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
@@ -189,12 +193,13 @@ class WindowedStage:
         horizon = self._horizon.judge(pick(events.times_us, indexes), watermarks.highest, time.time())
         before = watermarks.by_partition.copy()
         windows, late_ends = self._assign_windows(events, indexes, *horizon)
+        refused_ends = self._drop_corrections(windows)
         self._server.apply(events, where(windows), windows, changes, self._reopened_until)
-        for index, end in late_ends.items():
+        for index, end in (late_ends | refused_ends).items():
             if events.errors[index] is None:
-                events.errors[index] = self._late_error(
-                    events.id_at(index), events.times_us[index], end, len(windows[index])
-                )
+                count = len(windows[index]) + (events.counted[index] or 0)
+                advice = NO_CORRECTION if index in refused_ends else "raise `late` or `idle` in its Window"
+                events.errors[index] = self._late_error(events.id_at(index), events.times_us[index], end, count, advice)
         if POSTPONED in events.errors:
             # The events after a postponed one must not make it late, so they advance the watermark when it resumes.
             done = bisect_left(indexes, events.errors.index(POSTPONED))
@@ -202,7 +207,7 @@ class WindowedStage:
             self._assign_windows(events, indexes[:done], *horizon)
             for index in indexes[done:]:
                 events.errors[index] = events.errors[index] or POSTPONED_COUNTED
-        watermarks.on_events(time.monotonic())
+        watermarks.on_events(map(attrgetter("partition"), events.records), time.monotonic())
         changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
         return Events()
@@ -239,6 +244,23 @@ class WindowedStage:
                 by_partition[partition] = time_us - late_us
         return windows, late_ends
 
+    def _drop_corrections(self, windows: list[Sequence[StateKey]]) -> dict[int, int]:
+        """Keep each event out of its windows up to the last one whose result may not be corrected. Returns the end of
+        that window, by the event's index.
+        """
+        if not self.feeds_windows:
+            return {}
+        reopened = {window for window in chain.from_iterable(windows) if window[0] <= self._reopened_until}
+        if not reopened:
+            return {}
+        closed = self._server.read(partial(self._server.table.load_closed, state_keys=reopened))
+        self._server.forget_states()  # they may include a closed window that `keep` has deleted
+        refused_ends = {}
+        for index, own in enumerate(windows):
+            if last := max(filter(closed.__contains__, own), default=None):
+                windows[index], refused_ends[index] = own[own.index(last) + 1 :], last[0]
+        return refused_ends
+
     @property
     def is_held_back(self) -> bool:
         """Whether the watermark is waiting for a partition."""
@@ -267,6 +289,21 @@ class WindowedStage:
         if last_end is not None:
             self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
+
+    def close_before(self, earlier_stages: Sequence[WindowedStage]) -> None:
+        """Close the windows to which the open windows of earlier stages cannot add, because this stage is idle.
+
+        The time of a window's result is taken to be within that window, or its end if the previous result's was.
+        """
+        if not self._watermarks.by_partition:
+            return
+        newest = max(self._watermarks.by_partition.values()) + self.window.late_us
+        until = self.window.ends_of(newest)[-1]
+        for earlier in earlier_stages:
+            next_end = earlier.window.ends_of(earlier._watermarks.combined)[0]
+            is_timed_by_end = newest >= next_end - earlier.window.step_us
+            until = min(until, next_end if is_timed_by_end else next_end - earlier.window.size_us)
+        self._advance_to(until)
 
     def apply_reset(self) -> None:
         """Move the watermark back if `StreamState.reset_watermark` has asked for it."""
@@ -336,11 +373,11 @@ class WindowedStage:
             id += f".{zlib.crc32(value):08x}"
         return id, msgspec.json.encode(result)
 
-    def _late_error(self, id: str, time_us: int, end_us: int, window_count: int) -> LateEvent:
+    def _late_error(self, id: str, time_us: int, end_us: int, window_count: int, advice: str) -> LateEvent:
         counted = f"it counts only in {window_count} later windows; " if window_count else ""
         return LateEvent(
             f"event {id} with time {_seconds(time_us)} reached {self._job.route[self.index]} after the "
-            f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
+            f"window that ends at {_seconds(end_us)} had closed ({counted}{advice})"
         )
 
     def _future_error(self, id: str, time_us: int) -> MessageFailed:
@@ -417,6 +454,10 @@ class _StatefulServer:
         """Wait until every batch is committed, and then run `query`."""
         self._job.shared.flush()
         return self._job.read(query)
+
+    def forget_states(self) -> None:
+        """Drop the states of the previous batch, which must have been committed."""
+        self._states = {}
 
     def check_shape(self, shape: str, tx: Transaction) -> None:
         """Raise JobChanged if the stage has stored states for windows of another size or step."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Mapping
+from typing import Iterable, Mapping
 
 from palm.named_jobs.progress import CaughtUp
 
@@ -30,6 +30,10 @@ class Watermarks:
         self.by_partition = by_partition
         self._idle_s = idle_s or PARTITION_IDLE_S
         self._last_event_at = self._woke_at = float("-inf")
+        self._quiet_since: dict[int | None, float] = {}
+        """When each partition was first read to its end after its last event. Filtered records do not count."""
+        self._awaited_ends: dict[int, int] = {}
+        """For each partition, the `CaughtUp.sequence` that the stage has to reach next."""
 
     @property
     def highest(self) -> int:
@@ -47,13 +51,16 @@ class Watermarks:
         for partition in self.by_partition.keys() - {newest}:
             del self.by_partition[partition]
 
-    def on_events(self, now: float) -> None:
+    def on_events(self, partitions: Iterable[int | None], now: float) -> None:
         """Note that events have arrived. If the whole source was quiet before, no partition counts as idle at first,
         because a burst that is spread over all partitions reaches the job one partition at a time.
         """
         if now - self._last_event_at >= min(self._idle_s, PARTITION_IDLE_S):
             self._woke_at = now
         self._last_event_at = now
+        for partition in self._quiet_since.keys() & partitions if self._quiet_since else ():
+            del self._quiet_since[partition]
+            self._awaited_ends.pop(partition, None)
 
     def reachable(self, partitions: Mapping[int, CaughtUp | None], processed: float, now: float) -> int:
         """Return the value to which `combined` can advance.
@@ -66,7 +73,7 @@ class Watermarks:
         holding = [
             self.by_partition.get(partition, NO_WATERMARK)
             for partition, caught_up in partitions.items()
-            if caught_up is None or caught_up.sequence > processed or not self._is_idle(partition, caught_up.since, now)
+            if not self._is_idle(partition, caught_up, processed, now)
         ]
         return max(self.combined, min(holding, default=self.highest))
 
@@ -78,6 +85,13 @@ class Watermarks:
         self.combined = min(self.combined, watermark)
         self.by_partition = {partition: min(own, watermark) for partition, own in self.by_partition.items()}
 
-    def _is_idle(self, partition: int, quiet_since: float, now: float) -> bool:
+    def _is_idle(self, partition: int, caught_up: CaughtUp | None, processed: float, now: float) -> bool:
+        if caught_up is not None:
+            self._quiet_since.setdefault(partition, caught_up.since)
+            self._awaited_ends.setdefault(partition, caught_up.sequence)
+        # A busy partition's end keeps moving, so it is enough to reach an earlier one.
+        if partition not in self._awaited_ends or self._awaited_ends[partition] > processed:
+            return False
+        del self._awaited_ends[partition]
         idle_s = self._idle_s if partition in self.by_partition else min(self._idle_s, PARTITION_IDLE_S)
-        return now - max(quiet_since, self._woke_at) >= idle_s
+        return now - max(self._quiet_since.get(partition, now), self._woke_at) >= idle_s

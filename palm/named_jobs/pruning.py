@@ -1,0 +1,72 @@
+"""Deletes the successful outcomes of a named job that are older than its `keep`.
+
+Messages are stored in chunks, so a chunk with failures is replaced by smaller chunks that have only those.
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import groupby
+from typing import Iterable
+
+from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.records import NumberedIds, load_chunk, load_results, pack, unpack
+from palm.named_jobs.source_records import select_records
+from palm.ports.journal import Transaction
+
+NEVER = 1e18
+"""The time of a row that has only failures, which keeps it out of every later search for old rows."""
+
+MAX_REWRITES = 1000
+"""How many rows of each kind one call rewrites, because the job cannot commit meanwhile."""
+
+_FAILURES = (
+    "SELECT 1 FROM palm_failures "
+    "WHERE job = palm_inputs.job AND sequence >= palm_inputs.start AND sequence < palm_inputs.stop"
+)
+
+
+def prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
+    """Delete inputs and results that are older than `before`, unless they have failed or a sink may reject them."""
+    # The lock keeps a retry from being queued, and so from being sent, while its chunk is replaced.
+    tx.execute("UPDATE palm_jobs SET retries = retries WHERE id = ?", [job.id])
+    [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
+    old_inputs = "FROM palm_inputs WHERE job = ? AND read_at < ? AND stop <= ?"
+    limits = [job.id, before, acked if lowest is None else min(acked, lowest)]
+    tx.execute(f"DELETE {old_inputs} AND NOT EXISTS ({_FAILURES})", limits)
+    query = f"SELECT start {old_inputs} AND NOT EXISTS ({_FAILURES} AND state = 'queued') LIMIT {MAX_REWRITES}"
+    for (start,) in tx.execute(query, limits):
+        _keep_only_failures(tx, job, start)
+
+    old_results = "FROM palm_emitted WHERE job = ? AND emitted_at < ?"
+    tx.execute(f"DELETE {old_results} AND failures = 0", [job.id, before])
+    for (number,) in tx.execute(f"SELECT number {old_results} LIMIT {MAX_REWRITES}", [job.id, before]):
+        [(data,)] = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job.id, number])
+        errors = pack([(id, value, is_error) for id, value, is_error in unpack(data) if is_error])
+        update = "UPDATE palm_emitted SET data = ?, emitted_at = ? WHERE job = ? AND number = ?"
+        tx.execute(update, [errors, NEVER, job.id, number])
+    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", [job.id, before])
+
+
+def allow_pruning(tx: Transaction, job: int, starts: Iterable[int]) -> None:
+    """Let chunks that had only failures grow old again, because some of their messages have been retried."""
+    rows = [(time.time(), job, start, NEVER) for start in starts]
+    tx.executemany("UPDATE palm_inputs SET read_at = ? WHERE job = ? AND start = ? AND read_at = ?", rows)
+
+
+def _keep_only_failures(tx: Transaction, job: JobInfo, start: int) -> None:
+    """Replace a chunk with one for each run of consecutive failed messages."""
+    chunk, results = load_chunk(tx, job.id, job.prefix, start), load_results(tx, job.id, start)
+    query = "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?"
+    failed = {sequence for (sequence,) in tx.execute(query, [job.id, start, chunk.sequences.stop])}
+    tx.execute("DELETE FROM palm_inputs WHERE job = ? AND start = ?", [job.id, start])
+    for run in [list(run) for has_failed, run in groupby(chunk.sequences, failed.__contains__) if has_failed]:
+        key, part = [job.id, run[0]], slice(run[0] - start, run[-1] + 1 - start)
+        ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids[part])
+        data = pack((chunk.type_codes[part], chunk.payloads[part]))
+        tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", [*key, run[-1] + 1, NEVER, ids, data])
+        if records := select_records(chunk.records, run):
+            tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*key, pack(records)])
+        if rejected := [sequence for sequence in run if sequence in results]:  # a retry must know who has the results
+            data = pack((rejected, [results[sequence] for sequence in rejected]))
+            tx.execute("INSERT INTO palm_results VALUES (?, ?, 0, ?)", [*key, data])
