@@ -31,11 +31,13 @@ from palm.errors import (
     PalmError,
     format_exception_line,
 )
+from palm.tasks import explanations, workers
 from palm.tasks.names import is_django_route, task_name
 from palm.tasks.records import SCHEDULE_KEY
 from palm.tasks.requests import check_id
 from palm.tasks.schedules import Schedules
-from palm.tasks.table import StoredTask, TaskTable
+from palm.tasks.stored_tasks import StoredTask
+from palm.tasks.table import TaskTable
 from palm.wire.metadata import decode_progress
 
 MAX_TEXT_LENGTH = 100_000
@@ -99,8 +101,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
 
     def _tables(self, table: TaskTable, page: Page) -> dict[str, Any]:
         """Return the rows of the list's tables: tasks, workers and schedules."""
-        names = table.worker_names()
-        workers = [
+        names = workers.worker_names(table)
+        worker_rows = [
             worker._asdict() | {"name": names.get(worker.id, worker.id), "seen": to_datetime(worker.seen_at)}
             for worker in read_workers(table)
         ]
@@ -110,7 +112,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             if is_django_route(schedule.route)
         ]
         tasks = [self._row(table, task, names) for task in page.tasks]
-        return {"tasks": tasks, "workers": workers, "schedules": schedules}
+        return {"tasks": tasks, "workers": worker_rows, "schedules": schedules}
 
     def _row(self, table: TaskTable, task: ListedTask, worker_names: dict[Any, str]) -> dict[str, Any]:
         row = task._asdict() | _times(task.enqueued_at, task.started_at, task.finished_at)
@@ -143,8 +145,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             backend, stored = _find(id)
             table, info = backend._table(), stored.info
             payload = table.payload(id)
-            why = info.finished_at is None and table.explain(info)
-            cause, worker_names = self._cause(table, info.error), table.worker_names()
+            why = info.finished_at is None and explanations.explain(table, info)
+            cause, worker_names = self._cause(table, info.error), workers.worker_names(table)
         except NoSuchTask as error:
             raise Http404(str(error)) from error
         except JournalError as error:

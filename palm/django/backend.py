@@ -29,7 +29,8 @@ from palm.journal.urls import open_journal
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.insertion import Insertion
 from palm.tasks.requests import KEEP_S, NewTask, Request, check_id, new_task, request_for
-from palm.tasks.table import StoredTask, TaskTable, server_of
+from palm.tasks.stored_tasks import StoredTask
+from palm.tasks.table import TaskTable, server_of
 
 SERVER = "django"
 FUNCTION = "run"

@@ -11,8 +11,9 @@ from palm.ports.journal import Transaction
 from palm.tasks.names import IS_DJANGO, is_django_route
 from palm.tasks.records import decode_error, parse_queue
 from palm.tasks.requests import check_id
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import FINAL_STATES, IS_FINISHED, STATES
-from palm.tasks.table import DISPATCHER_TIMEOUT_S, TaskTable
+from palm.tasks.table import TaskTable
 from palm.tasks.transaction import TaskTransaction, first_column
 
 PAGE_TASKS = 50

@@ -15,7 +15,7 @@ from palm.django.tasks_api import base, normalize_json
 from palm.errors import HandlerFailed, PalmError, Retry
 from palm.tasks.django_tasks import NOT_DEPLOYED
 from palm.tasks.records import TaskTry
-from palm.tasks.table import StoredTask
+from palm.tasks.stored_tasks import StoredTask
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
 _ORDER_OPTIONS = ("key", "limit", "unique", "expires", "after", "when")

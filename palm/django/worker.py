@@ -42,7 +42,7 @@ from palm.tasks.blocking import expired_error
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.names import task_name
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S
-from palm.tasks.table import StoredTask
+from palm.tasks.stored_tasks import StoredTask
 
 JOURNAL_RETRY_S = 1.0
 IMPORT_RETRY_S = 10.0

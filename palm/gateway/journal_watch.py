@@ -11,9 +11,12 @@ from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.runtime.client.route_text import route_text
+from palm.tasks import counts, explanations, workers
+from palm.tasks.counts import Backlog, ErrorGroup
+from palm.tasks.explanations import Holder
 from palm.tasks.records import TaskInfo
 from palm.tasks.schedules import Schedule, Schedules, missing_functions_of
-from palm.tasks.table import Backlog, ErrorGroup, Holder, TaskTable, is_missing
+from palm.tasks.table import TaskTable, is_missing
 
 MAX_TASKS = 50
 MAX_TRIES = 5
@@ -94,9 +97,9 @@ class JournalWatch:
         journal, pause_s = table.journal, MIN_INTERVAL_S
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
-                backlogs, failed = table.backlogs(), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
+                backlogs, failed = counts.backlogs(table), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
                 failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
-                groups = self._view.error_groups if failures == self._failures else table.error_groups()
+                groups = self._view.error_groups if failures == self._failures else counts.error_groups(table)
                 self._view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
@@ -105,9 +108,9 @@ class JournalWatch:
                     NamedJobs(journal, table.namespace).list(),
                     groups,
                     table.paused(),
-                    table.functions(),
-                    table.backlogs_by_name(),
-                    table.holders(),
+                    workers.functions(table),
+                    counts.backlogs_by_name(table),
+                    explanations.holders(table),
                     last_failures=self._last_failures(),
                 )
                 self._failures = failures

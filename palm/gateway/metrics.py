@@ -12,8 +12,8 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
 from palm.runtime.client.survey import BROKEN_STATES, HEALTHY_STATES
+from palm.tasks.counts import Backlog
 from palm.tasks.names import is_dotted_name
-from palm.tasks.table import Backlog
 from palm.wire.client_record import RouteCounts
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

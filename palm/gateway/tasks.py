@@ -29,6 +29,7 @@ from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
+from palm.tasks import explanations, workers
 from palm.tasks.records import TaskInfo
 from palm.tasks.requests import check_id
 from palm.tasks.schedules import Schedules
@@ -174,7 +175,7 @@ class TaskRoutes:
         info, results = await self._wait(request)
         status = as_dict(info) | {"url": _url(request, info.id)}
         if info.finished_at is None:
-            status["detail"] = await self._client.use_tasks(lambda table: table.explain(info))
+            status["detail"] = await self._client.use_tasks(lambda table: explanations.explain(table, info))
         elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
             status["results"] = list(map(as_json, results))
         elif info.error is None:
@@ -292,9 +293,9 @@ def _read_page(table: TaskTable, id: str, with_data: bool) -> dict[str, Any]:
     info = stored.info
     page = as_dict(info) | {"is_cancelled": info.is_cancelled}
     if info.finished_at is None:
-        page["detail"] = table.explain(info)
+        page["detail"] = explanations.explain(table, info)
     if info.state == "running" and stored.dispatcher:
-        page["worker"] = table.worker_names().get(stored.dispatcher, stored.dispatcher)
+        page["worker"] = workers.worker_names(table).get(stored.dispatcher, stored.dispatcher)
     if isinstance(info.error, DependencyFailed):
         page["failed_parent"] = info.error.task_id
     if with_data:

@@ -6,7 +6,7 @@ in the journal, because a new worker would otherwise begin with a fresh share.
 
 from __future__ import annotations
 
-from palm.tasks.table import DISPATCHER_TIMEOUT_S
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.transaction import TaskTransaction
 
 CATCH_UP_S = 0.1

@@ -25,11 +25,13 @@ from palm.messaging.steps import Steps, Wake
 from palm.payloads.marks import remove_marks, tidy_if_json
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, confirmed_reads, journal_timeout
 from palm.runtime.client.route_text import route_text
+from palm.tasks import explanations, workers
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
 from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, in_chunks, request_for
 from palm.tasks.schedules import Schedule, Schedules, check_schedule_name, timezone_name
-from palm.tasks.table import StoredTask, TaskTable, server_of
+from palm.tasks.stored_tasks import StoredTask
+from palm.tasks.table import TaskTable, server_of
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
@@ -220,7 +222,7 @@ class TaskOperations:
                 elif stored.info.finished_at is not None:
                     return stored
                 elif remaining_s <= 0:
-                    reason = yield from self.run(partial(table.explain, stored.info), wake, 0)
+                    reason = yield from self.run(partial(explanations.explain, table, stored.info), wake, 0)
                     raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
                 else:
                     number = stored.number
@@ -266,8 +268,8 @@ def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalErr
 
 def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
     try:
-        if not table.has_dispatcher(server := server_of(stored.info)):
-            warn(f"task {stored.info.id!r} is waiting: {table.no_dispatcher_message(server)}")
+        if not workers.has_dispatcher(table, server := server_of(stored.info)):
+            warn(f"task {stored.info.id!r} is waiting: {explanations.no_dispatcher_message(table, server)}")
     except JournalError:
         pass  # the caller's next read deals with it
 

@@ -29,6 +29,9 @@ server instance is still in the registry. A dispatcher that measures this timeou
 not reach the journal itself.
 """
 
+DISPATCHER_TIMEOUT_S = 10.0
+"""A dispatcher whose last heartbeat is older than this is not reported as running."""
+
 EXIT_S = 3.0
 """How long a process takes at most to exit, and so to end its functions, once its dispatcher has stopped."""
 

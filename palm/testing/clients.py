@@ -34,7 +34,7 @@ from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, Timeline, show
 from palm.sim.user_code import effects
 from palm.tasks.operations import TaskOperations
-from palm.tasks.table import StoredTask
+from palm.tasks.stored_tasks import StoredTask
 from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
 

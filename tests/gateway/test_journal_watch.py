@@ -12,7 +12,7 @@ import pytest
 from palm import Client
 from palm.gateway import journal_watch
 from palm.journal.urls import open_journal
-from palm.tasks.table import Backlog, TaskTable
+from palm.tasks.table import TaskTable
 
 SCRAPE_INTERVAL_S = 15
 
@@ -23,9 +23,9 @@ class SlowTable(TaskTable):
     durations_s: list[float]
     now_s = 0.0
 
-    def backlogs(self) -> list[Backlog]:
+    def paused(self) -> list[str]:
         self.now_s += self.durations_s.pop(0) if self.durations_s else 0
-        return super().backlogs()
+        return super().paused()
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from hypothesis.stateful import RULE_MARKER, rule, run_state_machine_as_test
 
 import palm
 from palm.errors import JournalError, NoSuchTask
-from palm.tasks.table import TaskTable
+from palm.tasks import counts
 from tests.support.rare_states import reach
 from tests.tasks.invariants import LEASE_S, RECOVERY_S, Fault, Order, Sample
 from tests.tasks.steps import on_table
@@ -130,7 +130,7 @@ class Fates(Tasks):
         """A task is counted as waiting if, and only if, nothing but a free worker is needed for it to start."""
         with suppress(JournalError):
             before = self.sample().tasks
-            backlogs = on_table(self.client, TaskTable.backlogs)
+            backlogs = on_table(self.client, counts.backlogs)
             is_held = self.query("SELECT 1 FROM palm_tasks WHERE holder IS NOT NULL")
             if is_held or any(backlog.dispatchers for backlog in backlogs):
                 return  # a worker is frozen, or has been restarted

@@ -29,7 +29,8 @@ class Clock:
 def own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the code of tasks read `Clock`."""
     clock = SimpleNamespace(time=lambda: Clock.now, monotonic=lambda: Clock.now)
-    for module in "insertion", "progress", "requests", "roster", "schedules", "table", "transaction":
+    reporting = "counts", "explanations", "workers"
+    for module in "insertion", "progress", "requests", "roster", "schedules", "table", "transaction", *reporting:
         monkeypatch.setattr(f"palm.tasks.{module}.time", clock)
 
 

@@ -13,6 +13,7 @@ import palm
 from palm.errors import BadRequest
 from palm.gateway.alerts import _journal as journal_alerts
 from palm.gateway.journal_watch import JournalView
+from palm.tasks import explanations
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from tests.tasks.steps import BROKEN, SPANS, Span, now, on_table, started
@@ -213,7 +214,7 @@ def test_function_that_outlives_its_timeout_is_named_and_keeps_its_key_and_slot(
     assert [task.state for task in others] == ["running", "waiting"]
     with pytest.raises(palm.WaitTimeout, match=r"task 'a' for shop.hang has timed out .* holds the key 'k'"):
         second.result(timeout=0)
-    assert second.result() == b"0.0" and SPANS[-1].start >= 20 and on_table(client, TaskTable.holders) == []
+    assert second.result() == b"0.0" and SPANS[-1].start >= 20 and on_table(client, explanations.holders) == []
 
 
 @pytest.mark.parametrize("operation", ["info", "cancel", "delete"])
@@ -229,7 +230,7 @@ def test_function_that_blocks_a_key_is_named(sim: Simulation, route, operation: 
     named = "a deleted task" if operation == "delete" else "task 'a'"
     with pytest.raises(palm.WaitTimeout, match=f"{named} for shop.* still running on .* holds the key 'k'"):
         second.result(timeout=0)
-    [holder] = on_table(client, TaskTable.holders)
+    [holder] = on_table(client, explanations.holders)
     [alert] = journal_alerts(JournalView(holders=[holder._replace(running_s=60)]))
     assert re.search(f"(?i){named} for shop.* holds the key 'k'", alert.cause)
 
@@ -241,7 +242,7 @@ def test_running_task_is_named_only_if_its_key_is_in_demand(sim: Simulation) -> 
     client.enqueue("shop.prepare", 900, key="unwanted")
     client.every("*/4 * * * * *", "shop.prepare", 900, name="tick", overlap=False)
     sim.run(10)
-    [holder] = on_table(client, TaskTable.holders)
+    [holder] = on_table(client, explanations.holders)
     assert "holds the turn of schedule 'tick'" in str(holder) and len(client.tasks("running")) == 3
     assert not list(journal_alerts(JournalView(holders=[holder])))
 

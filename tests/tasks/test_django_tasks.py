@@ -15,6 +15,7 @@ import palm
 from palm.runtime.children.server import FUNCTION_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.runtime.user_code.process_context import context_of
+from palm.tasks import explanations
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.django_tasks import DjangoProject
 from palm.tasks.requests import NewTask, request_for
@@ -128,7 +129,7 @@ def test_paused_and_limited_names_hold_up_no_other_and_the_rest_start_in_order(s
         assert len(limited) == names.count("shop.limited") and len(STARTS) == 60 - names.count("shop.paused")
         gaps = [later - earlier for earlier, later in zip(limited, limited[instances:], strict=False)]
         assert min(gaps) > 0.25 * instances - 0.11 and sum(gaps) / len(gaps) == pytest.approx(0.25 * instances, rel=0.1)
-        assert "shop.paused are paused" in table.explain(client.tasks("waiting")[0])
+        assert "shop.paused are paused" in explanations.explain(table, client.tasks("waiting")[0])
 
         table.resume("shop.paused")
         sim.run(1)

@@ -28,7 +28,7 @@ import palm
 from palm.errors import BadRequest, JournalError, NoSuchTask
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.system.import_time import EPOCH_NS
-from palm.tasks import blocking
+from palm.tasks import blocking, explanations
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation
 from tests.tasks.invariants import LEASE_S, Fault, History, Order, Sample
@@ -263,7 +263,7 @@ class Tasks(RuleBasedStateMachine):
         with suppress(JournalError):
             before = self.sample()
             self.sim.run(1)
-            holders = on_table(self.client, TaskTable.holders)
+            holders = on_table(self.client, explanations.holders)
             after = self.sample()
             self.history.check_progress(before, after)
             self.history.check_reports(after)

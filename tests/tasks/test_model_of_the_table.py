@@ -25,14 +25,15 @@ from palm.errors import SNOOZED, BadRequest
 from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
-from palm.tasks import blocking, timers
+from palm.tasks import blocking, counts, explanations, timers
+from palm.tasks.counts import Backlog
 from palm.tasks.notices import work_channel
 from palm.tasks.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
 from palm.tasks.progress import ProgressReports
 from palm.tasks.records import SCHEDULE_KEY, Lane, queue_for
 from palm.tasks.requests import KEEP_S, NewTask, request_for
 from palm.tasks.schedules import Schedules
-from palm.tasks.table import Backlog, TaskTable
+from palm.tasks.table import TaskTable
 from palm.wire.metadata import decode_metadata
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -730,7 +731,7 @@ class Namespace:
             dispatcher.beat()
         dispatchers = [dispatcher.server for dispatcher in self.dispatchers]
         expected = [Backlog(server, dispatchers.count(server), **self.plain.counts(server)) for server in SERVERS]
-        assert self.table.backlogs() == expected
+        assert counts.backlogs(self.table) == expected
 
     def check_filter(self) -> None:
         state, wanted = self.rng.choice([None, "waiting", "running", "done", "failed"]), self.generate_filter()
@@ -739,7 +740,7 @@ class Namespace:
         if state == "failed":
             failed = [task.id for task in tasks if task.state == "failed"]
             assert [info.id for info in self.table.latest(state, with_cancelled=False, **wanted)] == failed
-            assert sum(group.tasks for group in self.table.error_groups(**wanted)) == len(failed)
+            assert sum(group.tasks for group in counts.error_groups(self.table, **wanted)) == len(failed)
 
     def check_holders(self) -> None:
         """A function is listed if its task has ended, or if it holds a key that is in demand."""
@@ -749,7 +750,7 @@ class Namespace:
             for task in self.plain.tasks
             if task.claim and (task.key or not task.is_deleted) and (task.state != "running" or task.key in in_demand)
         ]
-        holders = [holder for holder in self.table.holders() if holder.id or holder.key]
+        holders = [holder for holder in explanations.holders(self.table) if holder.id or holder.key]
         assert sorted((one.id, one.instance, one.running_s, one.is_overdue) for one in holders) == sorted(expected)
 
     def check_one_task(self) -> None:

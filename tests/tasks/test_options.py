@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.tasks import counts
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from tests.support.examples import seeds
@@ -166,7 +167,7 @@ def test_tasks_are_filtered_grouped_and_cancelled_in_bulk(sim: Simulation) -> No
     client.enqueue_many("steps.run", [30] * 4, key="k")
     client.enqueue("steps.note", 0, id="kept", delay=60)
     sim.run(3)
-    groups = on_table(client, TaskTable.error_groups)
+    groups = on_table(client, counts.error_groups)
     assert [group[:3] for group in groups] == [
         ("steps.run", "ConnectionError: down", 3),
         ("steps.note", "DeadlineExpired: the task expired before it could start", 2),

@@ -10,7 +10,7 @@ import pytest
 
 import palm
 from palm.errors import BadRequest
-from palm.tasks.table import TaskTable
+from palm.tasks import workers
 from palm.testing import Simulation, simulate
 from tests.tasks.steps import BROKEN, SPANS, Steps, on_table, started
 
@@ -168,7 +168,7 @@ def test_task_waits_for_an_instance_that_has_its_function() -> None:
         task = sim.client().enqueue("steps.greet", "ann")
         with pytest.raises(palm.WaitTimeout, match="wait up to 10 min .* has no function 'greet'"):
             task.result(timeout=5)
-        functions = on_table(sim.client(), TaskTable.functions)["steps"]
+        functions = on_table(sim.client(), workers.functions)["steps"]
         assert "greet" not in functions and "run" in functions
         classes.append(Newer)
         sim.scale("steps", 2)

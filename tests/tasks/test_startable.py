@@ -14,7 +14,9 @@ from hypothesis import strategies as st
 
 from palm import Client, RegisteredServer
 from palm.journal.urls import open_journal
-from palm.tasks.table import Backlog, TaskTable
+from palm.tasks import counts
+from palm.tasks.counts import Backlog
+from palm.tasks.table import TaskTable
 from palm.testing import simulate
 from tests.tasks.steps import on_table
 
@@ -31,7 +33,7 @@ TASKS = st.tuples(
 @pytest.fixture
 def without_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Count as a gateway does that may not write, and so cannot unblock the tasks first."""
-    monkeypatch.setattr("palm.tasks.table.CATCH_UP_TIMEOUT_S", 0)
+    monkeypatch.setattr("palm.tasks.counts.CATCH_UP_TIMEOUT_S", 0)
 
 
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
@@ -57,15 +59,15 @@ def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request
             )
             rows = tx.execute("SELECT number FROM palm_tasks WHERE namespace = ?", [table.namespace])
         with journal.transaction(read_only=True) as tx:  # as for a role that may not write
-            counts = table._count(tx, "server", "TRUE")
-        before = [Backlog(server, **found) for (server,), found in sorted(counts.items())]
-        table._settle([number for (number,) in rows])
+            counted = counts._count(table, tx, "server", "TRUE")
+        before = [Backlog(server, **found) for (server,), found in sorted(counted.items())]
+        table.settle([number for (number,) in rows])
         with journal.transaction() as tx:  # with a dispatcher, only unblocked tasks count
             tx.executemany(
                 "INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES (?, ?, ?, ?)",
                 [(table.namespace + one.server, table.namespace, one.server, time.time() + 3600) for one in before],
             )
-        assert [one.counts for one in before] == [one.counts for one in table.backlogs()]
+        assert [one.counts for one in before] == [one.counts for one in counts.backlogs(table)]
 
     # On the application's connection, `after` is not even looked up.
     connection = None if dialect == "sqlite" else psycopg.connect(url, autocommit=True)
@@ -82,7 +84,7 @@ def test_task_counts_if_its_key_has_a_spare_slot(limit: int, waiting: int, postg
         with journal.transaction() as tx:
             tx.execute("UPDATE palm_tasks SET is_blocked = 0, state = 'running', started_at = 1 WHERE server = 'a'")
             tx.execute("INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES ('a', 'palm', 'a', 1e12)")
-        assert [one.waiting for one in TaskTable(journal, "palm").backlogs()] == [0, waiting]
+        assert [one.waiting for one in counts.backlogs(TaskTable(journal, "palm"))] == [0, waiting]
 
 
 @pytest.mark.usefixtures("without_catching_up")
@@ -91,7 +93,7 @@ def test_django_task_counts_under_its_name(tmp_path: Path) -> None:
         client.enqueue_many("django.run", [1, 2], key="k")
         with journal.transaction() as tx:
             tx.execute("UPDATE palm_tasks SET name = 'shop.send'")
-        [(name, backlog)] = TaskTable(journal, "palm").backlogs_by_name()
+        [(name, backlog)] = counts.backlogs_by_name(TaskTable(journal, "palm"))
     assert (name, backlog.waiting, backlog.delayed) == ("shop.send", 1, 1)
 
 
@@ -110,4 +112,4 @@ def test_counts_follow_limits_deadlines_and_dead_workers_without_a_dispatcher() 
         client.enqueue("steps.hold", 1, key="other", expires=1)
         client.enqueue("steps.hold", 1, key="other")
         sim.run(31)
-        assert on_table(client, TaskTable.backlogs) == [Backlog("steps", waiting=1 + 3 + 1, delayed=2, failed=1)]
+        assert on_table(client, counts.backlogs) == [Backlog("steps", waiting=1 + 3 + 1, delayed=2, failed=1)]

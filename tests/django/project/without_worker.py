@@ -30,6 +30,7 @@ from palm.django.tasks_api import InvalidTask, base, exceptions
 from palm.django.worker import choose_queues
 from palm.errors import HandlerFailed, JournalError
 from palm.journal.urls import open_journal
+from palm.tasks import counts
 from palm.tasks.records import encode_error
 from palm.tasks.requests import NewTask, request_for
 from palm.tasks.schedules import Schedules
@@ -168,8 +169,8 @@ def test_dotted_names_and_the_route_both_select_tasks():
     ]
     assert [task.id for task in table().latest(function="jobs.echo")] == [echo.id]
     assert table().cancel_all(function="shop.tasks.clean") == 1
-    counts = {name: (backlog.waiting, backlog.cancelled) for name, backlog in table().backlogs_by_name()}
-    assert counts == {"django.run": (1, 0), "jobs.count": (1, 0), "jobs.echo": (1, 0), "shop.tasks.clean": (0, 1)}
+    found = {name: (backlog.waiting, backlog.cancelled) for name, backlog in counts.backlogs_by_name(table())}
+    assert found == {"django.run": (1, 0), "jobs.count": (1, 0), "jobs.echo": (1, 0), "shop.tasks.clean": (0, 1)}
 
 
 # -- connections ------------------------------------------------------------------------------------------------------

@@ -1,0 +1,166 @@
+"""Counts tasks by server, state and error, for `palm tasks`, the dashboard and the metrics."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import NamedTuple
+
+from palm.errors import HandlerFailed, JournalError, PalmError, format_exception_line
+from palm.ports.journal import Row, Transaction, journal_timeout
+from palm.tasks import blocking
+from palm.tasks.names import IS_DJANGO
+from palm.tasks.records import (
+    decode_error,
+    parse_queue,
+)
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S, HEARTBEAT_TIMEOUT_S
+from palm.tasks.startable import startable_tasks
+from palm.tasks.states import state_named
+from palm.tasks.table import TaskTable
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
+from palm.tasks.workers import dispatcher_counts
+
+MAX_GROUPED_TASKS = 10_000
+"""How many of the latest failed tasks are grouped by their errors."""
+
+CATCH_UP_TIMEOUT_S = 3.0
+"""How long a count may spend on the work of missing dispatchers. The next count continues it."""
+
+
+class Backlog(NamedTuple):
+    """The number of a server's tasks in each state, and the number of its dispatchers.
+
+    `waiting` counts the queued tasks that are due, and `delayed` those that are not due yet, wait for a retry or are
+    blocked by other tasks. Cancelled tasks are not included in `failed`.
+    """
+
+    server: str
+    dispatchers: int = 0
+    waiting: int = 0
+    delayed: int = 0
+    running: int = 0
+    done: int = 0
+    failed: int = 0
+    cancelled: int = 0
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The number of tasks by state."""
+        return {state: getattr(self, state) for state in self._fields[2:]}
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether the server has unfinished tasks, but no dispatcher."""
+        return not self.dispatchers and self.waiting + self.delayed + self.running > 0
+
+
+class ErrorGroup(NamedTuple):
+    """The failed tasks of one route or Django name that have the same error. `latest` is the id of the newest."""
+
+    route: str
+    error: str
+    tasks: int
+    latest: str
+
+
+def backlogs(table: TaskTable) -> list[Backlog]:
+    """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
+    each task.
+    """
+    _catch_up(table)
+    with table.journal.transaction(read_only=True) as tx:
+        dispatchers, counts = dispatcher_counts(table, tx), _count(table, tx, "server", "TRUE")
+    servers = sorted({*dispatchers, *(server for (server,) in counts)})
+    return [Backlog(server, dispatchers[server], **counts[server,]) for server in servers]
+
+
+def backlogs_by_name(table: TaskTable) -> list[tuple[str, Backlog]]:
+    """Count Django's tasks for each dotted name and server."""
+    _catch_up(table)
+    with table.journal.transaction(read_only=True) as tx:
+        dispatchers, counts = dispatcher_counts(table, tx), _count(table, tx, "server, name", IS_DJANGO)
+    return sorted(
+        (name, Backlog(server, dispatchers[server], **found)) for (server, name), found in counts.items() if name
+    )
+
+
+def _catch_up(table: TaskTable) -> None:
+    """Expire and unblock the tasks of servers that have no dispatcher to do that, if this process may write."""
+    until, first = time.monotonic() + CATCH_UP_TIMEOUT_S, 0
+    with suppress(JournalError), journal_timeout(CATCH_UP_TIMEOUT_S):
+        while time.monotonic() < until:
+            with table.journal.transaction(read_only=True) as raw:
+                tx, dispatchers = (
+                    TaskTransaction(raw, table.journal.dialect, table.namespace),
+                    dispatcher_counts(table, raw),
+                )
+                servers = [server for server in table.servers(raw) if not dispatchers[server]]
+                late = [number for server in servers for number in blocking.past_deadline(tx, server)]
+                unchecked = blocking.unchecked(tx, first) if servers else []
+            if late:
+                with table.transaction() as tx:
+                    unchecked += blocking.expire(tx, late)
+            table.settle(unchecked)
+            if max(len(late), len(unchecked)) < MAX_SWEEP_TASKS:
+                return
+            first = first if late else unchecked[-1] + 1
+
+
+def _count(table: TaskTable, tx: Transaction, columns: str, where: str) -> dict[Row, Counter[str]]:
+    """Return the counts of `Backlog` for each value of the columns."""
+    groups = defaultdict[Row, Counter[str]](Counter)
+    for *group, state, count, past_due in tx.execute(
+        f"SELECT {columns}, state, COUNT(*), COUNT(*) FILTER (WHERE due_at <= ?) FROM palm_tasks "
+        f"WHERE namespace = ? AND {where} GROUP BY {columns}, state",
+        [time.time(), table.namespace],
+    ):
+        counts = groups[tuple(group)]
+        if state == "scheduled":
+            counts.update(waiting=past_due, delayed=count - past_due)
+        elif state_named(state).is_final:
+            counts[state] += count - past_due
+        else:
+            counts[state_named(state).public] += count
+    delayed = {server for (server, *_), counts in groups.items() if counts["delayed"]}
+    for server in sorted(delayed - dispatcher_counts(table, tx).keys()) if delayed else ():
+        for *group, count in tx.execute(
+            f"SELECT {columns}, COUNT(*) {startable_tasks(table.journal.dialect)} AND {where} GROUP BY {columns}",
+            [table.namespace, server, time.time(), time.time() - DISPATCHER_TIMEOUT_S],
+        ):
+            groups[tuple(group)].update(waiting=count, delayed=-count)
+    running = {server for (server, *_), counts in groups.items() if counts["running"]}
+    for server in sorted(running - dispatcher_counts(table, tx).keys()) if running else ():
+        for *group, count in tx.execute(  # the next dispatcher takes these over
+            f"SELECT {columns}, COUNT(*) FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'running' "
+            f"AND {where} AND dispatcher NOT IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
+            f"GROUP BY {columns}",
+            [table.namespace, server, time.time() - HEARTBEAT_TIMEOUT_S],
+        ):
+            groups[tuple(group)].update(waiting=count, running=-count)
+    return groups
+
+
+def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:
+    """Group the latest failed tasks, except cancelled ones, by route and error. The largest group comes first."""
+    with table.journal.transaction(read_only=True) as tx:
+        where, values = table.condition(tx, ["failed"], server, function)
+        rows = tx.execute(
+            "SELECT id, queue, name, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
+            f"WHERE {where} ORDER BY number DESC LIMIT {MAX_GROUPED_TASKS}) ORDER BY number DESC",
+            values,
+        )
+    groups: dict[tuple[str, str], ErrorGroup] = {}
+    for id, queue, name, error in rows:
+        key = name or parse_queue(queue).text, _error_summary(id, decode_error(error))
+        group = groups.get(key) or ErrorGroup(*key, 0, id)
+        groups[key] = group._replace(tasks=group.tasks + 1)
+    return sorted(groups.values(), key=lambda group: -group.tasks)
+
+
+def _error_summary(id: str, error: PalmError) -> str:
+    """Describe a task's error without the parts that differ for each task."""
+    if isinstance(error, HandlerFailed):
+        return format_exception_line(error.kind, error.text)
+    return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))

@@ -1,0 +1,152 @@
+"""Says in words why a task, or a server's backlog, is not finished yet."""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import NamedTuple
+
+from palm.runtime.client.running_jobs import duration_text
+from palm.tasks.counts import Backlog
+from palm.tasks.records import (
+    SCHEDULE_KEY,
+    TaskInfo,
+    key_text,
+    parse_queue,
+    route_pattern,
+)
+from palm.tasks.states import is_deleted
+from palm.tasks.table import TaskTable, server_of
+from palm.tasks.workers import has_dispatcher, missing_functions
+
+MAX_HOLDERS = 50
+MAX_NAMED_HOLDERS = 3
+"""How many holders of its key the explanation of a waiting task names."""
+
+
+class Holder(NamedTuple):
+    """A task whose function has not returned, and holds up other work. `id` is "" if the task was deleted.
+
+    If `is_overdue`, the task has timed out or was cancelled. Otherwise it is running, and has a key that is in demand.
+    """
+
+    id: str
+    server: str
+    route: str
+    key: str | None
+    instance: str
+    running_s: float
+    attempts: int
+    is_overdue: bool
+
+    def __str__(self) -> str:
+        task = f"task {self.id!r}" if self.id else "a deleted task"
+        holds = "" if self.key is None else f", and holds {key_text(self.key)}"
+        state = "has timed out or was cancelled, but its function is" if self.is_overdue else "is"
+        attempt = f" (attempt {self.attempts:,})" if self.attempts > 1 else ""
+        return (
+            f"{task} for {self.route} {state} still running on {self.instance} "
+            f"after {duration_text(max(0, round(self.running_s)))}{attempt}{holds}"
+        )
+
+
+def explain(table: TaskTable, info: TaskInfo) -> str:
+    """Explain why an unfinished task has no result yet."""
+    [server], now = table.look_up(info.id, "server"), time.time()
+    if not has_dispatcher(table, server):
+        return no_dispatcher_message(table, server)
+    if info.due_at is not None and info.due_at > now:
+        wait = duration_text(round(info.due_at - now))
+        if info.tries:
+            return f"it will be retried in {wait}, because {info.tries[-1].error}"
+        return f"it is delayed, and due in {wait}"
+    if info.state == "waiting" and (reason := _why_held(table, info)):
+        return reason
+    if info.state == "running" and info.started_at is not None:
+        return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
+    return (
+        f"no dispatcher has claimed it yet, because server {server!r} is busy or has just died, or another server "
+        "on the route is missing (see `palm why`)"
+    )
+
+
+def explain_backlog(table: TaskTable, backlog: Backlog) -> str:
+    """Say what a server's unfinished tasks are waiting for."""
+    if backlog.is_stranded:
+        return no_dispatcher_message(table, backlog.server)
+    paused = [target for target in table.paused() if target.partition(".")[0] in ("", backlog.server)]
+    running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
+    return "; ".join([running, *map(paused_message, paused), *missing_functions(table, backlog.server).values()])
+
+
+def _why_held(table: TaskTable, info: TaskInfo) -> str:
+    with table.journal.transaction(read_only=True) as tx:
+        number, queue, key, holder, when = table.find(tx, info.id, "number, queue, key, holder, run_when")
+        [(count, first)] = tx.execute(
+            "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
+        )
+    if when is not None:
+        return "it is waiting for the tasks in its after= to end, and for a dispatcher that supports when="
+    if info.is_blocked and (count or key is None):
+        return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
+    if holder is not None:
+        return f"it is waiting for its earlier run on {holder} to return"
+    if info.is_blocked:
+        turn = f"it is waiting for an earlier task with {key_text(key)}"
+        if info.limit is not None:
+            turn += f", which has a limit of {info.limit:,}"
+        return "; ".join([turn, *map(str, holders(table, key)[:MAX_NAMED_HOLDERS])])
+    for target in table.paused():
+        if route_pattern(target) in queue or target == info.name:
+            return paused_message(target)
+    return missing_functions(table, server_of(info)).get(info.route, "")
+
+
+def no_dispatcher_message(table: TaskTable, server: str) -> str:
+    if re.match(r"django($|[-_])", server):
+        return f"no dispatcher is running for server {server!r}: start one with `manage.py palm_worker`"
+    namespace = "" if table.namespace == "palm" else f" --namespace {table.namespace}"
+    return (
+        f"no dispatcher is running for server {server!r}: check the name, or start the server with "
+        f"`palm run FILE --journal {table.journal.url}{namespace}`"
+    )
+
+
+def paused_message(target: str) -> str:
+    return f"the tasks of {target or 'all servers'} are paused: run `{f'palm tasks resume {target}'.strip()}`"
+
+
+def holders(table: TaskTable, key: str | None = None) -> list[Holder]:
+    """List the functions that are still running after a timeout or a cancellation, and then those whose key other
+    tasks or a schedule are waiting for. Each group is sorted oldest first. A `key` selects only its holder.
+    """
+    is_overdue = "holder IS NOT NULL AND state <> 'running'"
+    # A schedule skips its firings instead of queueing them, so no task waits for its key.
+    is_in_demand = (
+        "key_holder IS NOT NULL AND state || '' = 'running' AND (SUBSTR(key, 1, ?) = ? OR EXISTS (SELECT 1 "
+        "FROM palm_tasks AS later WHERE later.namespace = palm_tasks.namespace AND later.key = palm_tasks.key "
+        "AND later.is_blocked = 1 AND later.finished_at IS NULL))"
+    )
+    of_key, keys = ("TRUE", []) if key is None else ("key = ?", [key])
+    instance, rows = "COALESCE(holder, key_holder)", []
+    with table.journal.transaction(read_only=True) as tx:
+        for where, values in (is_overdue, []), (is_in_demand, [len(SCHEDULE_KEY), SCHEDULE_KEY]):
+            rows += tx.execute(
+                f"SELECT id, server, queue, key, {instance}, started_at, attempts, state FROM palm_tasks "
+                f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND {instance} IN "
+                f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}",
+                [table.namespace, *values, *keys],
+            )
+    return [
+        Holder(
+            "" if is_deleted(id) else id,
+            server,
+            parse_queue(queue).text,
+            held_key,
+            holder,
+            time.time() - since,
+            attempts,
+            state != "running",
+        )
+        for id, server, queue, held_key, holder, since, attempts, state in rows
+    ]

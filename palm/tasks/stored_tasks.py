@@ -1,0 +1,95 @@
+"""The values in which `TaskTable` returns a task, and the columns from which they are made."""
+
+from __future__ import annotations
+
+from typing import Any, Mapping, NamedTuple, Sequence
+
+from palm.core.route import Route
+from palm.payloads.declared import StringForm
+from palm.tasks.records import (
+    SCHEDULE_KEY,
+    TaskInfo,
+    TaskTry,
+    decode_error,
+    decode_tries,
+    parse_queue,
+)
+from palm.tasks.requests import FOREVER_S
+from palm.tasks.states import state_named
+from palm.wire.metadata import decode_progress
+
+
+class StoredTask(NamedTuple):
+    """A task as read from the journal, with its row number. `results` is empty unless the task is done."""
+
+    number: int
+    info: TaskInfo
+    results: list[bytes]
+    form: StringForm
+    dispatcher: str | None
+
+
+class StoredRequest(NamedTuple):
+    """The arguments with which a task was enqueued."""
+
+    route: Route
+    payload: bytes
+    headers: Mapping[str, str]
+
+
+class _InfoRow(NamedTuple):
+    """The columns from which a `TaskInfo` is made."""
+
+    id: str
+    state: str
+    queue: str
+    enqueued_at: float
+    due_at: float | None
+    keep_s: float
+    started_at: float | None
+    finished_at: float | None
+    attempts: int
+    error: str | None
+    history: str
+    dispatcher: str
+    key: str | None
+    start_by: float | None
+    is_blocked: int
+    name: str
+    key_limit: int | None
+    progress: bytes | None
+    uncommitted_progress: bytes | None
+
+
+INFO_COLUMNS = ", ".join(_InfoRow._fields)
+
+
+def info_of(values: Sequence[Any]) -> TaskInfo:
+    """Convert the values of `INFO_COLUMNS`."""
+    row = _InfoRow._make(values)
+    queue, tries = parse_queue(row.queue), decode_tries(row.history)
+    # The history has only the tries that failed. A task with `when` can be done without any.
+    if row.state == "done" and row.started_at is not None:
+        tries += (TaskTry(row.finished_at or 0, row.dispatcher, None, row.started_at),)
+    will_be_deleted = row.finished_at is not None and row.keep_s < FOREVER_S
+    has_users_key = row.key is not None and not row.key.startswith(SCHEDULE_KEY)
+    return TaskInfo(
+        id=row.id,
+        state=state_named(row.state).public,
+        route=queue.text,
+        priority=queue.priority,
+        enqueued_at=row.enqueued_at,
+        due_at=row.due_at if row.state == "scheduled" else None,
+        started_at=row.started_at,
+        finished_at=row.finished_at,
+        expires_at=row.due_at if will_be_deleted else None,
+        attempts=row.attempts,
+        error=None if row.error is None else decode_error(row.error),
+        tries=tries,
+        key=row.key if has_users_key else None,
+        start_by=row.start_by,
+        is_blocked=bool(row.is_blocked) and row.finished_at is None,
+        name=row.name,
+        limit=row.key_limit,
+        progress=decode_progress(row.uncommitted_progress or row.progress),
+    )

@@ -1,0 +1,62 @@
+"""What clients can learn about the running dispatchers from their heartbeats in the journal."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+
+from palm.ports.journal import Row, Transaction
+from palm.runtime.client.running_jobs import duration_text
+from palm.tasks.records import (
+    MISSING_FUNCTION_WAIT_S,
+)
+from palm.tasks.roster import DISPATCHER_TIMEOUT_S
+from palm.tasks.table import TaskTable
+
+
+def has_dispatcher(table: TaskTable, server: str) -> bool:
+    with table.journal.transaction(read_only=True) as tx:
+        return dispatcher_counts(table, tx)[server] > 0
+
+
+def worker_names(table: TaskTable) -> dict[str, str]:
+    """Return a name for each running dispatcher's id: its machine, if known, and the start of the id."""
+    rows = _heartbeats(table, "id, machine")
+    return {id: f"{machine} ({id[:8]})" if machine else id for _, id, machine in rows}
+
+
+def functions(table: TaskTable) -> dict[str, set[str]]:
+    """Return the functions of each server that has a dispatcher. A server is left out while one of its dispatchers
+    is of release 0.3.0, which does not list them.
+    """
+    rows = _heartbeats(table, "functions")
+    functions: dict[str, set[str]] = {server: set() for server, _ in rows}
+    for server, listed in rows:
+        functions[server].update(json.loads(listed or "[]"))
+    return {server: names for server, names in functions.items() if (server, None) not in rows}
+
+
+def missing_functions(table: TaskTable, server: str) -> dict[str, str]:
+    """Return an explanation for each route whose tasks are waiting for a function that no instance has."""
+    wait = duration_text(MISSING_FUNCTION_WAIT_S)
+    return {
+        route: f"tasks for {route} wait up to {wait} for an instance with their function, and then fail: {reason}"
+        for name, missing in _heartbeats(table, "missing")
+        if name == server
+        for route, reason in json.loads(missing or "{}").items()
+    }
+
+
+def _heartbeats(table: TaskTable, column: str) -> list[Row]:
+    with table.journal.transaction(read_only=True) as tx:
+        return _live_dispatchers(table, tx, f"server, {column}")
+
+
+def _live_dispatchers(table: TaskTable, tx: Transaction, columns: str) -> list[Row]:
+    sql = f"SELECT {columns} FROM palm_dispatchers WHERE namespace = ? AND seen_at > ? ORDER BY id"
+    return tx.execute(sql, [table.namespace, time.time() - DISPATCHER_TIMEOUT_S])
+
+
+def dispatcher_counts(table: TaskTable, tx: Transaction) -> Counter[str]:
+    return Counter(server for (server,) in _live_dispatchers(table, tx, "server"))
