@@ -36,8 +36,10 @@ IS_NOT_NEEDED = (
 )
 """The SQL condition for a task that no unfinished task has in its `after=`."""
 
-IS_PAST_KEEP = f"({IS_FINISHED} AND due_at <= ? AND {IS_NOT_NEEDED})"
-"""The SQL condition for a task that counts as deleted. Its parameter is the current time."""
+IS_PAST_KEEP = f"({IS_FINISHED} AND due_at <= ? AND (due_at = 0 OR {IS_NOT_NEEDED}))"
+"""The SQL condition for a task that counts as deleted. Its parameter is the current time. The row of a task that was
+deleted has `due_at = 0`, and stays for as long as a task with `when` needs its outcome.
+"""
 
 
 def is_deleted(id: str) -> bool:
