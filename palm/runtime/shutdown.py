@@ -8,6 +8,7 @@ from functools import partial
 from typing import Callable, Coroutine
 
 from palm.core.event import Deposed, DrainRequested
+from palm.core.message import Instance
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.store.node import StoreNode
@@ -22,9 +23,12 @@ from palm.runtime.store_io import StoreIO
 POLL_INTERVAL_NS = 10_000_000
 REQUEST_POLL_INTERVAL_NS = 1_000_000
 
+SIBLING_POLL_INTERVAL_NS = 50_000_000
+"""How often a leader that keeps the store for other draining instances reads their records."""
+
 HANDOVER_TIMEOUT_NS = 500_000_000
 """How long a parallel server's leader waits for its workers to finish when the leader is shutting down. After this
-time, the leader gives up the leadership.
+time, the leader gives up the leadership. A leader waits as long for its successor to be elected.
 """
 
 DEREGISTER_TIMEOUT_NS = 1_000_000_000
@@ -55,7 +59,9 @@ class Shutdown:
         handover: StoreHandover,
         election: Election,
         warn: Callable[[str], None],
+        is_running: Callable[[], bool],
     ) -> None:
+        """Prepare for a shutdown. `is_running` returns whether a function is running on this instance."""
         self.is_node_drained = False
         """Whether the instance's state machine has reported that it has no messages left."""
         self._host = host
@@ -67,6 +73,7 @@ class Shutdown:
         self._handover = handover
         self._election = election
         self._warn = warn
+        self._is_running = is_running
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
     @property
@@ -80,7 +87,7 @@ class Shutdown:
         it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. If the leader has
         the only replica of the key-value store and another instance can copy it, the leader first waits for that copy,
         for at most `timeout_s` seconds. While messages are unfinished, the timeout restarts whenever `extend` returns
-        True. The last instance of a server keeps the leadership until its messages have finished.
+        True. If all instances are draining, the leader keeps the store until their functions have ended.
         """
         host = self._host
         self._election.retire()
@@ -93,16 +100,17 @@ class Shutdown:
         while (is_extended := not self.is_drained and extend()) or host.now() < until:
             if is_extended:
                 until = host.now() + int(timeout_s * 1e9)
+            if self.is_drained and record is not None:
+                record.publish_drained()
             if not self._store.is_being_copied:
-                if self.is_drained:
-                    break
                 must_lead = isinstance(self._node, ButterflyNode) and self._node.must_keep_leading
-                if host.now() >= resign_at and not must_lead and self._election.is_leader:
-                    if await self._is_store_needed_here():
-                        resign_at = host.now() + HANDOVER_TIMEOUT_NS
-                    else:
-                        await self.run_request(self._resign())
+                if self._election.is_leader and (self.is_drained or (host.now() >= resign_at and not must_lead)):
+                    await self._hand_over()
+                if self.is_drained and not self._election.is_leader:
+                    break
             await host.sleep(POLL_INTERVAL_NS)
+        if record is not None:
+            record.publish_drained()
         await self.run_request(self._resign())
         if not await self._handover.wait(until):
             self._warn(
@@ -112,12 +120,34 @@ class Shutdown:
         await self._linger(min(until, host.now() + MAX_LINGER_NS))
         return is_drained
 
-    async def _is_store_needed_here(self) -> bool:
-        """Whether the running functions would lose the store, because no other instance can become its primary.
+    async def _hand_over(self) -> None:
+        """Give up the leadership, unless running functions would then lose the store."""
+        host, term = self._host, self._election.leader.term
+        is_registry_slow = self._request_time_left_ns <= 0
+        siblings = None if is_registry_slow else await self._handover.siblings()
+        if siblings is not None and self._is_store_needed_here(siblings):
+            await host.sleep(SIBLING_POLL_INTERVAL_NS)
+            return
+        await self.run_request(self._resign())
+        # Signals arrive one by one, so the expected successor may begin to drain before it is elected.
+        until = host.now() + HANDOVER_TIMEOUT_NS
+        while siblings and not all(other.draining for other in siblings) and host.now() < until:
+            await host.sleep(POLL_INTERVAL_NS)
+            siblings = await self._handover.siblings()
+            if siblings is None or any(other.term > term for other in siblings):
+                return
+            if self._is_store_needed_here(siblings):
+                self._election.rejoin()
+                await wait_until(host, lambda: self._election.is_leader, POLL_INTERVAL_NS, HANDOVER_TIMEOUT_NS)
+                self._election.retire()
 
-        The leader of a parallel server never waits for that, because it returns its queued messages when it resigns.
-        """
-        return isinstance(self._node, ServerNode) and await self._handover.other_instances() == []
+    def _is_store_needed_here(self, siblings: list[Instance]) -> bool:
+        """Whether functions are running somewhere, and no other instance can become the store's primary."""
+        if not all(other.draining for other in siblings):
+            return False
+        # A parallel server's leader may hold messages that only its successor can finish.
+        has_own_work = not self.is_drained if isinstance(self._node, ServerNode) else self._is_running()
+        return has_own_work or not all(other.drained for other in siblings)
 
     async def _linger(self, until: int) -> None:
         """Wait until all peers have confirmed that nothing is in transit to or from this instance.

@@ -55,11 +55,15 @@ class StoreHandover:
         """Return the other instances of this server that are not shutting down, or None if the registry is
         unavailable.
         """
+        siblings = await self.siblings()
+        return None if siblings is None else [other for other in siblings if not other.draining]
+
+    async def siblings(self) -> list[Instance] | None:
+        """Return all other instances of this server, or None if the registry is unavailable."""
         listing = await self._read(self._instances_prefix)
         if listing is None:
             return None
-        instances = decode_instances(listing.records)
-        return [other for other in instances if other.peer != self._host.transport.peer and not other.draining]
+        return [other for other in decode_instances(listing.records) if other.peer != self._host.transport.peer]
 
     async def wait(self, until: int) -> bool:
         """Wait until another instance has a replica of the store, or until no instance is left that could receive a
@@ -80,10 +84,12 @@ class StoreHandover:
         record = None if stored is None else decode_store(stored.value)
         if record is None or all(member.copy != self._store.replica.name for member in record.members):
             return False
-        others = await self.other_instances()
-        if others is None or {instance.peer for instance in others} & {member.peer for member in record.members}:
+        siblings, members = await self.siblings(), {member.peer for member in record.members}
+        if siblings is None or any(other.peer in members and not other.draining for other in siblings):
             return False
-        return bool(others) or self._expect_successor()
+        # A leader that began to drain right after its election still needs the data, for the running functions.
+        needs_copy = (other.peer not in members and (other.term or not other.draining) for other in siblings)
+        return any(needs_copy) or self._expect_successor()
 
     async def _read(self, prefix: str) -> Listing | None:
         listing: Listing | None = None

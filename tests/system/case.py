@@ -99,7 +99,7 @@ def text_of(route: list[Any]) -> RouteText:
     return [part for element in route for part in element.text()]
 
 
-FaultKind = Literal["crash", "drain", "freeze", "cut", "mute", "orphan", "noise", "outage"]
+FaultKind = Literal["crash", "drain", "stop", "freeze", "cut", "mute", "orphan", "noise", "outage"]
 
 
 class Fault(NamedTuple):
@@ -108,6 +108,7 @@ class Fault(NamedTuple):
     The kinds are:
 
     - crash, drain: the instance is down until it is restarted.
+    - stop: all instances of the server `target` drain together, and are restarted.
     - freeze: the instance is paused.
     - cut: `target` is cut off from all others.
     - mute: everything that `target` sends is lost.
@@ -155,9 +156,12 @@ class Case:
     def folds(self) -> bool:
         return any(isinstance(element, Stage) and element.folds for element in self.route)
 
+    def is_graceful(self) -> bool:
+        return all(fault.kind in ("drain", "stop") for fault in self.faults)
+
     def may_dead_letter(self) -> bool:
         """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""
-        return sum(fault.kind not in ("drain", "noise") for fault in self.faults) >= MAX_DEATHS
+        return sum(fault.kind not in ("drain", "stop", "noise") for fault in self.faults) >= MAX_DEATHS
 
 
 # -- strategies -------------------------------------------------------------------------------------------------------
@@ -211,10 +215,10 @@ def cases(draw: st.DrawFn, max_calls: int | None = None) -> Case:
     instance_fault = st.builds(Fault, at, st.sampled_from(INSTANCE_FAULTS), st.sampled_from(names), lengths)
     link_fault = st.builds(Fault, at, st.sampled_from(LINK_FAULTS), st.sampled_from([*names, "client"]), lengths)
     global_fault = st.builds(Fault, at, st.sampled_from(GLOBAL_FAULTS), st.just(""), lengths)
+    stop = st.builds(Fault, at, st.just("stop"), st.sampled_from(case.servers()), st.sampled_from([7.0, 2.0]))
     min_faults = draw(st.sampled_from([0, 1, 2, 3]))
-    faults = draw(
-        st.lists(st.one_of(instance_fault, link_fault, global_fault), min_size=min_faults, max_size=5).map(tuple)
-    )
+    mixed = st.lists(st.one_of(instance_fault, link_fault, global_fault, stop), min_size=min_faults, max_size=5)
+    faults = tuple(draw(st.one_of(mixed, mixed, mixed, st.lists(stop, min_size=1, max_size=1))))
     return replace(case, faults=faults, seed=draw(SEEDS))
 
 

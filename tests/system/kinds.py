@@ -6,6 +6,7 @@ Everything is listed in `KINDS`, with one entry per kind of server and one line 
 from __future__ import annotations
 
 import json
+import time
 from typing import Any, Callable, Iterator, Literal, Mapping, NamedTuple
 
 import palm
@@ -28,7 +29,28 @@ outside branches (fold), or last (end).
 """
 
 
+class Transfers:
+    """Two writes with a pause between them. Only a graceful stop promises that both succeed promptly."""
+
+    is_enabled = False
+    unfinished = 0
+
+    @classmethod
+    def make(cls, server: RegisteredServer, payload: bytes) -> bytes:
+        if cls.is_enabled:
+            cls.unfinished += 1
+            began = time.monotonic()
+            server.store.put("debit", b"")
+            time.sleep(0.1 * (sum(payload) % 8))
+            server.store.put("credit", b"")
+            cls.unfinished -= time.monotonic() < began + 2
+        return payload + b"m"
+
+
 class Work(RegisteredServer):
+    def transfer(self, payload):
+        return Transfers.make(self, payload)
+
     def tag(self, payload):
         return payload + b"t"
 
@@ -48,6 +70,9 @@ class Work(RegisteredServer):
 
 
 class Butterfly(ButterflyServer):
+    def transfer(self, payload):
+        return Transfers.make(self, payload)
+
     def tag(self, payload):
         return payload + b"h"
 
@@ -265,6 +290,7 @@ KINDS: dict[str, Kind] = {
             "two": lambda p: [p + b"1", p + b"2"],
             "some": lambda p: [p + b"s%d" % number for number in range(sum(p) % 3)],
             "odd": lambda p: [p] if sum(p) % 2 else [],
+            "transfer": tagged(b"m"),
         },
     ),
     "butterfly": Kind(
@@ -275,6 +301,7 @@ KINDS: dict[str, Kind] = {
             "wait": tagged(b"g"),
             "two": lambda p: [p, p + b"c"],
             "some": lambda p: [] if sum(p) % 3 else [p],
+            "transfer": tagged(b"m"),
         },
     ),
     "children": Kind(InChildren, "stage", {"one": tagged(b"a"), "pair": lambda p: [p + b"3", p + b"4"]}),

@@ -10,7 +10,7 @@ from palm import DeadLettered, PalmError
 from palm.sim.network import Ends, Lose, Shuffle, Twice
 from palm.testing.simulate import Simulation, simulate
 from tests.system.case import Case, Fault, compose_job, text_of
-from tests.system.kinds import KINDS
+from tests.system.kinds import KINDS, Transfers
 
 TIMEOUT_S = 600
 """A timeout in simulated time, far beyond the cost of any fault here."""
@@ -41,7 +41,8 @@ def run(case: Case, sim: Simulation) -> None:
     for client in clients:
         client.connect()  # connecting needs the registry
     began = sim.now
-    for fault in case.faults:
+    Transfers.is_enabled, Transfers.unfinished = case.is_graceful(), 0
+    for fault in (one for fault in case.faults for one in instance_faults(case, fault)):
         sim.at(began + fault.at_s, lambda fault=fault: inject(sim, fault))  # type: ignore[misc]  # bound now
     route = text_of(case.route)
     jobs = [client.job(paced_payloads(case), route, ordered=case.ordered, errors="yield") for client in clients]
@@ -51,6 +52,13 @@ def run(case: Case, sim: Simulation) -> None:
     healed = began + max((fault.at_s + fault.for_s for fault in case.faults), default=0.0)
     sim.run(max(0.0, healed - sim.now) + TAIL_S)
     assert sim.left_open() == []
+    assert not Transfers.unfinished, "a function lost its store in a graceful stop"
+
+
+def instance_faults(case: Case, fault: Fault) -> list[Fault]:
+    if fault.kind != "stop":
+        return [fault]
+    return [fault._replace(kind="drain", target=f"{fault.target}[{index}]") for index in range(case.instances)]
 
 
 def paced_payloads(case: Case) -> Iterator[bytes]:

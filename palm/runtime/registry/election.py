@@ -146,6 +146,11 @@ class Election:
         """
         self._retired = True
 
+    def rejoin(self) -> None:
+        """Take part in elections again after `resign`."""
+        self._retired = False
+        self.start()
+
     async def resign(self) -> None:
         """Stop taking part in elections. If this instance is the leader, delete the leader key so that another instance
         can take over immediately.

@@ -83,6 +83,12 @@ class InstanceRecord:
         """Mark the instance as shutting down. The caller must then call `write`."""
         self._instance = replace(self._instance, draining=True)
 
+    def publish_drained(self) -> None:
+        """Tell the leader that this instance no longer needs the store."""
+        if not self._instance.drained:
+            self._instance = replace(self._instance, drained=True)
+            self._host.spawn(self.write(), "publish the end of the drain")
+
     async def write(self) -> None:
         await self._registration.update(self._encode())
 
