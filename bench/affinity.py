@@ -13,13 +13,14 @@ from statistics import median
 from bench.figures import Figure, alternate, compared
 from bench.processes import Fleet
 from bench.timing import timed_calls
-from palm import AsyncClient, Client, RegisteredServer
+from palm import AsyncClient, Client, RegisteredServer, function
 from palm.errors import DeadlineExpired
 
 KEYS = [f"tenant-{number}" for number in range(60)]
 INSTANCES = 3
 CACHED_KEYS = 25
 MISS_S = 0.05
+SLOW_MISS_S = 0.5
 HOT_CALL_S = 0.02
 
 
@@ -31,12 +32,19 @@ class Models(RegisteredServer):
         return b"%d" % os.getpid()
 
     def misses(self, key: str) -> bool:
+        return self._look_up(key, MISS_S)
+
+    @function(cold_start=SLOW_MISS_S)
+    def slow_misses(self, key: str) -> bool:
+        return self._look_up(key, SLOW_MISS_S)
+
+    def _look_up(self, key: str, miss_s: float) -> bool:
         is_miss = not self._cache.pop(key, False)
         self._cache[key] = True
         if len(self._cache) > CACHED_KEYS:
             self._cache.popitem(last=False)
         if is_miss:
-            time.sleep(MISS_S)
+            time.sleep(miss_s)
         return is_miss
 
     def work(self, message: bytes) -> bytes:
@@ -62,7 +70,8 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
                 raise RuntimeError(f"only {len(seen)} of {INSTANCES} instances have started")
             latency = _latency(client, round(1_000 * scale), rounds)
         yield _agreement(etcd, round(300 * scale))
-        yield _misses(etcd, round(300 * scale))
+        yield _misses(etcd, round(300 * scale), "misses", max_ratio=0.2)
+        yield _misses(etcd, 1 if smoke else 150, "slow_misses", max_ratio=0.25)
         yield _hot_key(etcd, round(60 * scale))
         yield latency
 
@@ -95,21 +104,23 @@ def _agreement(etcd: str, calls: int) -> Figure:
     return Figure(bench="affinity", unit=unit, palm=share, raw=None, ratio=None, target="at least 95", met=share >= 95)
 
 
-def _misses(etcd: str, calls: int) -> Figure:
+def _misses(etcd: str, calls: int, name: str, *, max_ratio: float) -> Figure:
     def count(has_key: bool) -> float:
         generator, misses = random.Random(1), []
 
         async def work(client: AsyncClient) -> None:
             for key in generator.choices(KEYS, k=calls):
                 # Each side has its own cache entries, so that both start cold.
-                call = client.call("models.misses", f"{key} {has_key}", returns=bool, affinity=key if has_key else None)
-                misses.append(await call)
+                entry, affinity = f"{name} {key} {has_key}", key if has_key else None
+                misses.append(await client.call(f"models.{name}", entry, returns=bool, affinity=affinity))
 
         _in_two_clients(etcd, 2, work)
         return sum(misses)
 
-    target = "at most 0.2 of the misses without a key"
-    return compared("affinity_misses", "misses", [count(True)], [count(False)], target, lambda _, ratio: ratio <= 0.2)
+    target = f"at most {max_ratio} of the misses without a key"
+    return compared(
+        f"affinity_{name}", "misses", [count(True)], [count(False)], target, lambda _, ratio: ratio <= max_ratio
+    )
 
 
 def _hot_key(etcd: str, calls: int) -> Figure:

@@ -58,6 +58,9 @@ ROWS = {
     "call_threads": Row("call_threads", "Calls from four threads"),
     "affinity": Row("affinity", "60 keys on three instances"),
     "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", False, "without affinity"),
+    "affinity_slow_misses": Row(
+        "affinity", "The same with misses of 0.5 s and `cold_start`", False, "without affinity"
+    ),
     "affinity_hot_key": Row("affinity", "One hot key", False, "without affinity"),
     "affinity_latency": Row("affinity", "One call at a time with a key", False, "without affinity"),
     "shared_server": Row("shared_server", "A 20 ms call beside another client's batch", True),

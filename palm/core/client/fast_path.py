@@ -160,6 +160,8 @@ class ClientFastPath:
             return None
         if link.destination.in_flight or is_crowded(window) or not window.is_steady(now):
             return None
+        if window.cold is not None:  # `choose_ranked` must count every call
+            return None
         send = self._start(_Plan(job, [link], [window], plan.subset, True), payload, deadline, metadata, now)
         if send is not None:
             job.preferences[job.sent] = Preference(key, link)

@@ -68,6 +68,7 @@ class Options:
     """The maximum number of calls per second across all instances, or 0 for no limit."""
     cancellable: bool | None = None
     finish: Callable[[Any, Any], Any] | None = None
+    cold_start_ns: int = 0
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
 
@@ -117,6 +118,7 @@ def function(
     callers: Collection[str] | None = None,
     rate: str | None = None,
     cancellable: bool | None = None,
+    cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
 ) -> Callable[[F], F]: ...
 
@@ -138,6 +140,7 @@ def function(
     callers: Collection[str] | None = None,
     rate: str | None = None,
     cancellable: bool | None = None,
+    cold_start: float | None = None,
     finish: Callable[[Any, Any], Any] | None = None,
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
@@ -175,6 +178,8 @@ def function(
         cancellable: What happens to nested calls when the caller leaves. By default they see `self.message.cancelled`,
             and have until 30 s after the caller's timeout to finish. With True, they are cancelled, and the function
             is interrupted while it waits for one. With False, they are not told, and have only their own timeouts.
+        cold_start: The seconds that a cache miss costs, such as loading a model. A call with an `affinity` key then
+            waits in proportion for its instance, instead of about 100 ms, before it goes to an idle one.
         finish: For a function of a `MapReduceServer`, a plain function that takes a key and its final value, and
             returns the result that replaces their pair, or None to drop the key. It runs on the workers for every key.
             The result is encoded by its return hint, or else by its own type, whatever `codec` is.
@@ -261,6 +266,7 @@ def function(
             ),
             rate=0.0 if rate is None else calls_per_second(name, rate),
             cancellable=cancellable,
+            cold_start_ns=0 if cold_start is None else nanoseconds(name, "cold_start", cold_start),
             finish=finish,
             rpc=options_of(decorated).rpc,
         )
