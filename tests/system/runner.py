@@ -42,7 +42,7 @@ def run(case: Case, sim: Simulation) -> None:
         client.connect()  # connecting needs the registry
     began = sim.now
     Transfers.is_enabled, Transfers.unfinished = case.is_graceful(), 0
-    for fault in (one for fault in case.faults for one in instance_faults(case, fault)):
+    for fault in (one for each in case.faults for one in instance_faults(case, each)):
         sim.at(began + fault.at_s, lambda fault=fault: inject(sim, fault))  # type: ignore[misc]  # bound now
     route = text_of(case.route)
     jobs = [client.job(paced_payloads(case), route, ordered=case.ordered, errors="yield") for client in clients]
