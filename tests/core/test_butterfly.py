@@ -258,13 +258,13 @@ def test_leader_steps_down_and_works_for_a_later_leader():
     assert other.of(PublishRole)[-1] == PublishRole("worker", 0)
 
 
-def test_draining_instance_does_not_start_leading():
-    """It would exit with the messages that it accepted."""
+def test_draining_instance_that_is_elected_accepts_no_messages():
+    """It would exit with them. It publishes its term, so that running functions can find the store."""
     node = ButterflyHarness()
     node.post(DrainRequested())
     node.elect()
     node.receive(0)
-    assert node.of(PublishRole) == [] and node.answers() == [(0, Status.AWAY)]
+    assert node.of(PublishRole)[-1].term and node.answers() == [(0, Status.AWAY)]
 
 
 @pytest.mark.parametrize("once", [False, True])
