@@ -157,7 +157,8 @@ class Case:
         return any(isinstance(element, Stage) and element.folds for element in self.route)
 
     def is_graceful(self) -> bool:
-        return all(fault.kind in ("drain", "stop") for fault in self.faults)
+        """Return whether every fault is a drain that lets the running functions end before the restart kills them."""
+        return all(fault.kind in ("drain", "stop") and fault.for_s >= 2 for fault in self.faults)
 
     def may_dead_letter(self) -> bool:
         """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""

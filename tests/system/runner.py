@@ -52,7 +52,7 @@ def run(case: Case, sim: Simulation) -> None:
     healed = began + max((fault.at_s + fault.for_s for fault in case.faults), default=0.0)
     sim.run(max(0.0, healed - sim.now) + TAIL_S)
     assert sim.left_open() == []
-    assert not (Transfers.is_enabled and Transfers.unfinished), "a function lost its store in a graceful stop"
+    assert not Transfers.unfinished, "a function lost its store in a graceful stop"
 
 
 def instance_faults(case: Case, fault: Fault) -> list[Fault]:
@@ -109,6 +109,5 @@ def inject(sim: Simulation, fault: Fault) -> None:
 
 
 def restart(sim: Simulation, target: str) -> None:
-    if sim.instance(target).is_up:  # it is still draining, so this kills it
-        Transfers.is_enabled = False
+    Transfers.is_enabled = False  # a store in memory waits 10 s for the replicas of the stopped instances
     sim.restart(target)
