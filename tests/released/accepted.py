@@ -1,6 +1,6 @@
-"""The accepted differences between the working tree and releases 0.4.0 and 0.5.0. Any other difference fails a test.
+"""The accepted differences between the working tree and releases 0.4.0 to 0.6.0. Any other difference fails a test.
 
-Each entry names the wrong result that it corrects. If the two releases disagree, PALM keeps the behaviour that loses
+Each entry names the wrong result that it corrects. If the releases disagree, PALM keeps the behaviour that loses
 no work silently. A test that a release passed may be rewritten only if an entry lists it.
 """
 
@@ -77,6 +77,16 @@ IDLE_TASK_GROUP_ENDS = Difference(
     "0.6.0 held the function's slot for a minute if the group's other tasks needed the semaphore of a stopped one.",
     (f"{_REQUESTS}::test_task_group_that_needs_the_stopped_task_is_cancelled_after_a_minute",),
 )
+DRAINING_LEADER_KEEPS_STORE = Difference(
+    "a leader keeps the store while all instances drain",
+    "Every release let it leave, so a graceful stop made a debit without its credit. A draining instance may now lead.",
+    ("tests/core/test_butterfly.py::test_draining_instance_does_not_start_leading",),
+)
+SLOW_LINK_KEEPS_PRIMARY = Difference(
+    "a store's primary is replaced only once a client's connection to it is down",
+    "Every release deposed it again and again during a slow upload. One that is cut off may now last 0.5 s longer, so "
+    "the scenario store/unheard-primary allows 5 s instead of 4.8.",
+)
 CHILD_CLEANS_UP = Difference(
     "a child process has five seconds to clean up",
     "0.4.0 killed a child process within a second, in the middle of its `finally` blocks.",
@@ -152,6 +162,8 @@ ACCEPTED = (
     OWN_TIMEOUT_ENDS_WAIT,
     WAITING_GENERATOR_CONTINUES,
     IDLE_TASK_GROUP_ENDS,
+    DRAINING_LEADER_KEEPS_STORE,
+    SLOW_LINK_KEEPS_PRIMARY,
     CHILD_CLEANS_UP,
     IDLE_GENERATOR_ENDS,
     POISON_IS_DEAD_LETTERED,
