@@ -158,7 +158,8 @@ def integration(session: nox.Session) -> None:
     if not session.posargs:
         session.notify("cancellation")
         session.notify("django6", ["-k", "test_example_passes_its_tests"])
-    pytest = (sys.executable, "-m", *PYTEST, "--verbose")
+    # On a new machine, some tests first wait for Maven's downloads or for an image.
+    pytest = (sys.executable, "-m", *PYTEST, "--verbose", "--timeout=900")
     # The container tests run alone, because their leases and elections are timed.
     containers = (*pytest, "-m", "containers", *session.posargs)
     others = (*pytest, "--numprocesses=3", "-m", "representative and not containers", *session.posargs)
