@@ -60,6 +60,7 @@ def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
         patch.setattr(cutting, "SCAN_BYTES", 40)
         patch.setattr(cutting, "NARROWING_PIECES", 5)
         patch.setattr(ranges, "BLOCK_ROWS", rng.choice([3, 50]))
+        patch.setattr(ranges, "BLOCK_CHARS", rng.choice([7, 500]))
         noting("_scan", "cut by the scan")
         noting("_read_through", "cut by the reader")
         whole = FileRange(0, path.name.encode(), version_of(location.file_info(path.name)), len(content))

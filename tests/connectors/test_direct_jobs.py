@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import time
 from collections import Counter
 from enum import Enum
 from pathlib import Path
@@ -14,6 +16,10 @@ import palm
 from palm import ConnectorError, Files, Forbidden, JobChanged, Table
 from palm.connectors.files.direct.allowed import AllowedFiles
 from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
+from palm.server.other_languages import server_class
+from palm.testing import Simulation
+from palm.wire.secure_record import MemberRecord
+from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.connectors import direct_servers as servers
 from tests.connectors.direct_servers import Order, Shop, Totals
 from tests.released.test_together import released, releases_from  # noqa: F401  # a fixture
@@ -99,7 +105,31 @@ def test_no_other_message_can_call_the_function_for_splits(sim, job):
         job.client.run("other", [b""], "shop._split")
 
 
-def test_workers_without_the_flag_or_the_files_get_no_rows(sim, job):
+class Restricted(palm.RegisteredServer):
+    @palm.function(callers=["bank"])
+    def pay(self, order: Order) -> None:
+        pass
+
+    def look(self, order: Order) -> None:
+        pass
+
+
+def test_split_needs_the_right_to_call_the_function():
+    with Simulation(seed=1, can_be_secure=True) as sim:
+        sim.serve(Restricted, name="shop", allow_files=[sim.folder])
+        sim.inject("secure")
+        sim.run(10)
+        client, source = sim.client(), write_orders(sim.folder / "in.csv", 3)
+        client.call("shop._ping", b"")
+        members = sim.instance("shop[0]").serving.secure_listener.membership._by_peer
+        [peer] = [peer for peer, member in members.items() if member.role == "operators"]  # as any simulated client is
+        members[peer] = MemberRecord("clients")
+        assert client.run("look", source, "shop.look", direct=True).ledger.delivered == 3
+        with pytest.raises(Forbidden, match=r"may not call shop\.pay"):
+            client.run("pay", source, "shop.pay", direct=True)
+
+
+def test_workers_that_may_not_use_the_files_get_no_rows(sim, job):
     write_orders(sim.folder / "in.csv", 300)
     [old, wrong, _] = sim.serve(Shop, name="shop", instances=3, allow_files=[sim.folder])
     sim.run(1)
@@ -139,6 +169,7 @@ class Last(palm.SinkServer):
         ({"route": "last.keep"}, "SinkServer"),
         ({"route": "sum.add"}, "ReduceServer"),
         ({"route": "totals.join", "into": None}, "pass into="),
+        ({"route": "foreign.bill"}, "Python"),
         ({"route": "closed.bill"}, "--allow-files"),
         ({"source": Files("in.csv", types={"note": Enum("Note", "tea")})}, "type hint"),
     ],
@@ -147,6 +178,12 @@ def test_job_that_cannot_run_directly_is_refused_before_its_first_row(sim, job, 
     for name, server in {"shop": Shop, "last": Last, "sum": Sum, "totals": Totals}.items():
         sim.serve(server, name=name, allow_files=[sim.folder])
     sim.serve(Shop, name="closed")
+    foreign = server_class(
+        ServerDescription(
+            "RegisteredServer", "foreign", (FunctionDescription("bill", 0, None, None, False, None, None, None),)
+        )
+    )
+    sim.serve(foreign, name="foreign", allow_files=[sim.folder])
     with pytest.raises(BadRequest, match=f"{reason}.*omit direct=True"):
         job(**options)
     assert sim.count("handling") == 0
@@ -171,11 +208,44 @@ def test_file_that_changes_during_the_job_stops_it(sim, job):
             job()
 
 
+def test_file_that_has_stopped_the_job_can_be_repaired(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    write_orders(sim.folder / "in/a.csv", 3, customer=lambda id: "c" * 100_000)  # a split of its own
+    (sim.folder / "in/b.csv").write_text("id,id\n1,2\n")
+    with pytest.raises(ConnectorError, match=r"b\.csv in .* cannot be read: .*2 columns called 'id'"):
+        job(source=Files(sim.folder / "in"))
+    write_orders(sim.folder / "in/b.csv", 2)
+    assert job(source=Files(sim.folder / "in")).ledger.delivered == len(rows_in(sim.folder / "out")) == 5
+
+
+class Guarded(palm.RegisteredServer):
+    @palm.middleware
+    def refuse_third_line(self, call):
+        if self.message.record.line == 3:
+            raise Forbidden("not this row")
+
+    @palm.function(process=True, concurrency=2, timeout=1)
+    def apart(self, order: Order) -> int:
+        if order.id == 5:
+            os._exit(1)
+        time.sleep(2 * (order.id == 7))
+        return order.id
+
+
+def test_rows_get_middleware_timeouts_and_child_processes(sim, job):
+    sim.serve(Guarded, name="guarded", allow_files=[sim.folder])
+    ordinary = job.client.run("ordinary", Files(sim.folder / "in.csv"), "guarded.apart")
+    run = job("guarded.apart")
+    assert run.ledger == ordinary.ledger and run.ledger.delivered == 17
+    assert [type(one.error) for one in run.failures()] == [type(one.error) for one in ordinary.failures()]
+
+
 def test_map_reduce_keeps_other_keys_and_refuses_a_retry(sim, job):
     sim.serve(Totals, name="totals", instances=2, allow_files=[sim.folder])
     write_orders(sim.folder / "in.csv", 4, customer=["a", "broken", "a", "c0"].__getitem__)
-    with pytest.raises(HandlerFailed, match="no total"):
-        job("totals.finished")
+    for _ in range(2):
+        with pytest.raises(HandlerFailed, match="no total"):
+            job("totals.finished")
     assert rows_in(sim.folder / "out") == [{"customer": "a", "ids": "0,2,"}]
     [failure] = job.client.named_jobs.failures("job")
     assert "broken" in str(failure.error)

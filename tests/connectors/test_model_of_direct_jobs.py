@@ -38,6 +38,7 @@ WORKER_LIMITS = {
     "cutting.SCAN_BYTES": 128,
     "cutting.NARROWING_PIECES": 8,
     "ranges.BLOCK_ROWS": 16,
+    "ranges.BLOCK_CHARS": 600,
     "outputs.BATCH_ROWS": 32,
     "outputs.FILE_BYTES": 2048,
     "outputs.FULL_ANSWER_ENTRIES": 5,
@@ -177,12 +178,12 @@ def supervise(sim, name, instances):
 
 
 @pytest.mark.reaches("crash", "freeze", "drain", "client", "poison", "failures", "reduction")
-@random_examples(20)
+@random_examples(14)
 def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
     rng = Random(seed)
     case = generate_case(rng)
     name, instances = "".join(case.route).partition(".")[0], rng.choice([1, 2, 3, 4])
-    if is_poisoned := case.route in ("shop.bill", "totals.join") and rng.random() < 0.3:
+    if is_poisoned := case.route in ("shop.bill", "totals.join") and rng.random() < 0.4:
         rows = [generate_row(rng, 1000 + number, True) for number in range(40)]
         rng.choice(rows)["quantity"] = servers.POISON
         case.files["poison.csv"] = encode_file(rng, rows, ".csv", True)
@@ -206,7 +207,7 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
 
         # A third crash would make a dead letter of a harmless row in either kind of job.
         faults = rng.sample(
-            ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(4)
+            ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(1, 5)
         )
         for fault in faults:
             target = f"{name}[{rng.randrange(instances)}]"

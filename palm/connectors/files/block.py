@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import chain
 from typing import Any, Callable, Mapping, NamedTuple, Sequence
 
 import msgspec
@@ -27,19 +26,16 @@ class ColumnRows(Sequence[bytes]):
     """Rows that are held by column, and are encoded as JSON only when one is needed.
 
     Attributes:
+        classes: The class of all values of each column, or None if that is not known.
         record_class: Takes the cells of a row, and returns an object that msgspec encodes as the row.
         chars: The length of the rows' text in their file.
     """
 
     names: list[str]
-    columns: list[list[Any]]
+    columns: list[Sequence[Any]]
+    classes: list[type | None]
     record_class: Callable[..., Any]
     chars: int
-
-    @classmethod
-    def join(cls, parts: Sequence[ColumnRows]) -> ColumnRows:
-        columns = [list(chain.from_iterable(one)) for one in zip(*(part.columns for part in parts), strict=True)]
-        return replace(parts[0], columns=columns, chars=sum(part.chars for part in parts))
 
     def __len__(self) -> int:
         return len(self.columns[0])

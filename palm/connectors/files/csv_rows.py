@@ -144,23 +144,31 @@ class CsvRows:
         count = min(count, _BLOCK_ROWS)
         return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
 
-    def read_columns(self, size_bytes: int, max_chars: int) -> Block:
-        """Like `read`, but the records are `ColumnRows` if they are all plain, and shorter than `max_chars`."""
-        lines = [] if self._pending_lines else self.text.read_lines(_BLOCK_ROWS, size_bytes)
-        text = "".join(lines)
+    def read_columns(self, size: int, max_chars: int) -> Block:
+        """Read about `size` characters. The records are `ColumnRows` if all are plain, and shorter than `max_chars`."""
+        text = "" if self._pending_lines else self.text.read_text(size)
         with suppress(ValueError):
-            if lines and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
+            if text and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
                 text.encode()  # fails for bytes that could not be decoded
-                cells: list[Any] = self._split_plainly(lines) or [*zip(*self._split_whole_lines(lines), strict=True)]
+                cells: list[Any] = self._split_plainly(text, text.count("\n"))
+                cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
                 if cells and (values := self._convert_columns(cells)):
-                    rows = ColumnRows(self._columns, list(map(list, values)), self._record_class, len(text))
-                    return Block(self.text.last_line_numbers(len(lines)), rows)
-        return self._block_of(lines, _BLOCK_ROWS)
+                    # Only the columns of a `CellParser` are lazy, and can have values of several classes.
+                    classes = [None if type(column) is map else type(column[0]) for column in values]
+                    values = [list(column) if type(column) is map else column for column in values]
+                    self.text.line_number += (count := len(values[0]))
+                    rows = ColumnRows(self._columns, values, classes, self._record_class, len(text))
+                    return Block(self.text.last_line_numbers(count), rows)
+        lines = _lines_of(text)
+        self.text.line_number += len(lines)
+        return self._block_of(lines, max(len(lines), _BLOCK_ROWS))
 
     def _block_of(self, lines: list[str], count: int) -> Block:
         line_numbers = self.text.last_line_numbers(len(lines))
         with suppress(ValueError):
-            if (columns := self._split_plainly(lines)) and (payloads := self._convert_plainly(columns)):
+            if (columns := self._split_plainly("".join(lines), len(lines))) and (
+                payloads := self._convert_plainly(columns)
+            ):
                 return Block(line_numbers, payloads)
         if rows := self._split_whole_lines(lines):
             return Block.of(self._convert(line_numbers, rows, lines))
@@ -328,12 +336,11 @@ class CsvRows:
                 )
         return names
 
-    def _split_plainly(self, lines: list[str]) -> list[list[str]]:
+    def _split_plainly(self, text: str, line_count: int) -> list[list[str]]:
         """Return the cells of each column, or nothing unless every line is a row that begins with text, and has quote
         marks only around whole cells. This takes half as long as the `csv` module.
         """
         delimiter, width = self.delimiter, self._width
-        text = "".join(lines)
         if not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
             return []
         text = text.replace("\r\n", "\n") if "\r" in text else text
@@ -342,14 +349,22 @@ class CsvRows:
             return []
         # Each line ending becomes a cell, and a single quote mark stands for each quoted text.
         cells = '"'.join(pieces[::2]).replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)
-        if cells.pop() or cells[width :: width + 1] != ["\n"] * len(lines):
+        if cells.pop() or len(cells) != (width + 1) * line_count or cells[width :: width + 1] != ["\n"] * line_count:
             return []
-        if quoted := pieces[1::2]:
-            if cells.count('"') != len(quoted):
-                return []
-            next_quoted = iter(quoted).__next__
-            cells = [next_quoted() if cell == '"' else cell for cell in cells]
         columns = [cells[index :: width + 1] for index in range(width)]
+        if quoted := pieces[1::2]:
+            always = [
+                index for index, column in enumerate(columns) if column[0] == '"' and column.count('"') == line_count
+            ]
+            if len(always) * line_count == len(quoted):  # the usual case needs no loop over the cells
+                for number, index in enumerate(always):
+                    columns[index] = quoted[number :: len(always)]
+            elif cells.count('"') == len(quoted):
+                next_quoted = iter(quoted).__next__
+                cells = [next_quoted() if cell == '"' else cell for cell in cells]
+                columns = [cells[index :: width + 1] for index in range(width)]
+            else:
+                return []
         return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
 
     def _split_whole_lines(self, lines: list[str]) -> list[Any]:
@@ -418,6 +433,10 @@ class CsvRows:
 
     def _unreadable(self, problem: str) -> Unreadable:
         return self.text.unreadable(self._line, "".join(self._row_lines), problem)
+
+
+def _lines_of(text: str) -> list[str]:
+    return io.StringIO(text, newline="").readlines()
 
 
 def _match_names(columns: list[str], fields: list[str]) -> list[str]:

@@ -6,6 +6,7 @@ pattern. This module therefore uses `info`, `ls` and `cp_file`, and believes onl
 
 from __future__ import annotations
 
+import errno
 import glob
 import io
 import logging
@@ -324,11 +325,16 @@ class Location:
         return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
 
     def remove_directory(self, directory: str) -> None:
-        with suppress(FileNotFoundError):
-            for name in self.names_in(directory):
+        for name in self.names_in(directory):
+            with suppress(FileNotFoundError):
                 self.fs.rm_file(f"{self.root}{directory}/{name}")
+        try:
             if not self._has_buckets and self.exists(directory):  # an object store has no empty directories
                 self.fs.rmdir(self.root + directory)
+        except OSError as error:
+            # The lost attempt of a direct job may still be writing.
+            if not isinstance(error, FileNotFoundError) and error.errno != errno.ENOTEMPTY:
+                raise
 
     def _open(self, name: str, mode: str) -> Any:
         # fsspec's in-memory files share one position among all readers, so return a copy.

@@ -105,6 +105,18 @@ class TextFile:
         self.line_number += len(lines)
         return lines
 
+    def read_text(self, size: int) -> str:
+        """Return whole lines with about `size` characters, faster than `read_lines`. The caller must count them, and
+        add them to `line_number`.
+        """
+        number = self.line_number
+        if self._may_be_utf8:  # each line must be checked
+            text = "".join(self.read_lines(size, size))
+        else:
+            text = self._text.read(size) + "".join(self.read_lines(1, 1))
+        self.line_number = number
+        return text
+
     def last_line_numbers(self, count: int) -> range:
         return range(self.line_number - count + 1, self.line_number + 1)
 

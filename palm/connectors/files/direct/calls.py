@@ -29,8 +29,11 @@ from palm.wire.failure import encode_failure
 from palm.wire.metadata import encode_metadata
 from palm.wire.source_record import Record, encode_record
 
-Outcome = bytes | list[bytes] | tuple[Any, ...] | Failed | Unreadable | None
-"""The result of a row, its results, the fields of a flat result, or why it has none. None means that it has not run."""
+Outcome = bytes | list[bytes] | tuple[()] | Failed | Unreadable | None
+"""The result of a row, its results, `FLAT`, or why it has none. None means that it has not run."""
+
+FLAT = ()
+"""The outcome of a row whose result is in `Rows.result_cells`."""
 
 Block = tuple[Rows, list[Outcome]]
 Value = TypeVar("Value")
@@ -99,6 +102,8 @@ class Calls:
         capacities = [instance.capacities[function] for function in request.functions]
         # Reading ahead would only compete with a plain function for the GIL.
         self._enough_rows = [1 if one.is_plain else 2 * one.slots or UNLIMITED_ROWS for one in capacities]
+        self._uncounted: deque[tuple[int, list[Failure], int]] = deque()
+        """The rows, failures and time of blocks for the statistics. Waking the event loop for them would be slow."""
         self._sequences = 0
         self._has_progress = False
         self._running: dict[int, _Running] = {}
@@ -128,6 +133,7 @@ class Calls:
         self._host.submit(self._forget)
 
     def _forget(self) -> None:
+        self._count()
         self.instance.scheduler.local_jobs.pop(self._job, None)
 
     def check_cancelled(self) -> None:
@@ -261,6 +267,7 @@ class Calls:
                 return None, error
 
         def start() -> None:
+            self._count()
             # The simulator gives each call of `run` the time of one message.
             self.is_slice_over = self.instance.invoker.context.begins is not None
             timer = self._host.call_at(self._host.now() + SLICE_NS, partial(setattr, self, "is_slice_over", True))
@@ -290,18 +297,20 @@ class Calls:
             if len(outcomes) == len(rows.lines) or self.must_end(rows):
                 break
         failures = []
-        if not set(map(type, outcomes)) <= {tuple, bytes, list}:
+        if outcomes.count(FLAT) < len(outcomes) and not set(map(type, outcomes)) <= {tuple, bytes, list}:
             failures = [outcome for outcome in outcomes if type(outcome) is Failure]
             outcomes = [outcome_of(one, _status_of(one)) if type(one) in _RUNNER_TYPES else one for one in outcomes]
-        self._host.submit(partial(self._count, len(outcomes), failures, self._host.now() - began))
+        self._uncounted.append((len(outcomes), failures, self._host.now() - began))
         return outcomes + [None] * (len(rows.lines) - len(outcomes))
 
-    def _count(self, ran: int, failures: list[Failure], took_ns: int) -> None:
+    def _count(self) -> None:
         stats, now = self.instance.invoker.stats_of[self._request.functions[0]], self._host.now()
-        stats.in_flight += ran
-        stats.run_time_ns += took_ns
-        stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // ran, now)
-        stats.record_ends([b""] * (ran - len(failures)), None, took_ns // ran, now)
+        while self._uncounted:
+            ran, failures, took_ns = self._uncounted.popleft()
+            stats.in_flight += ran
+            stats.run_time_ns += took_ns
+            stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // ran, now)
+            stats.record_ends([b""] * (ran - len(failures)), None, took_ns // ran, now)
 
 
 _RUNNER_TYPES = Failure, Split, Status

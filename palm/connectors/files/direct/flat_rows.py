@@ -17,7 +17,7 @@ from types import NoneType
 from typing import Any, Callable, Iterator, get_type_hints
 
 from palm.connectors.files.block import ColumnRows
-from palm.connectors.files.direct.calls import Calls, Outcome
+from palm.connectors.files.direct.calls import FLAT, Calls, Outcome
 from palm.connectors.files.direct.ranges import Rows
 from palm.payloads.codecs import remove_from_union
 from palm.payloads.pydantic.codec import wants_pydantic
@@ -31,11 +31,14 @@ from palm.runtime.user_code.runner import Runner
 Fields = dict[str, tuple[type, bool]]
 """The class of each field, and whether it may be None."""
 
-_CALL = """
-def call(cells):
-    row = new(Payload)
-    {assignments}
-    value = function(row)
+_SOURCE = """
+def payloads(columns):
+    for cells in zip(*columns):
+        row = new(Payload)
+        {assignments}
+        yield row
+
+def flatten(value):
     if type(value) is Result:
         try:
             {extractions}
@@ -43,7 +46,6 @@ def call(cells):
                 return {values},
         except AttributeError:
             pass
-    return [value]
 """
 _CHECKS = {
     bool: "type({0}) is bool",
@@ -60,7 +62,7 @@ class FlatFunction:
 
     Attributes:
         result_fields: The fields of its result if that is flat too, and otherwise empty.
-        call: Takes the cells of a row. Returns a tuple with the result's fields, or a list with any other return value.
+        flatten: Returns the fields of a result, or None unless it is flat and they can be written as they are.
     """
 
     def __init__(self, method: Callable[..., Any], payload: type, result: Any, max_result_bytes: int) -> None:
@@ -75,29 +77,35 @@ class FlatFunction:
             f"({_CHECKS[cls].format(variable)}{f' or {variable} is None' * is_optional})"
             for variable, (cls, is_optional) in zip(variables, self.result_fields.values(), strict=True)
         ]
-        source = _CALL.format(
+        source = _SOURCE.format(
             assignments=assignments,
             extractions="; ".join(f"{variable} = value.{name}" for variable, name in variables.items()) or "pass",
             checks=" and ".join(checks) or "False",
             values=", ".join(variables) or "None",
         )
         free_bytes = max_result_bytes - sum(_FIELD_BYTES + len(name.encode()) for name in self.result_fields)
-        scope: dict[str, Any] = {"__name__": __name__, "function": method, "Payload": payload, "Result": result}
+        scope: dict[str, Any] = {"__name__": __name__, "Payload": payload, "Result": result}
         scope |= {"new": object.__new__, "store": object.__setattr__, "isfinite": math.isfinite}
         scope["max_chars"] = free_bytes // (6 * len(variables) or 1)  # a character takes at most six bytes in JSON
         if free_bytes <= 0:
             scope["Result"] = None
         exec(source, scope)
-        self.call: Callable[[tuple[Any, ...]], Any] = scope["call"]
+        self.method = method
+        self.flatten: Callable[[Any], tuple[Any, ...] | None] = scope["flatten"]
+        self._payloads: Callable[[list[Any]], Iterator[Any]] = scope["payloads"]
 
-    def cells_of(self, rows: Rows) -> Iterator[tuple[Any, ...]] | None:
-        """Return the cells of each row in the order of the fields, or None if the rows need to be decoded."""
-        if not isinstance(rows.records, ColumnRows):
+    def payloads_of(self, rows: Rows) -> Iterator[Any] | None:
+        """Return the object of each row, or None if the rows need to be decoded."""
+        if not isinstance(records := rows.records, ColumnRows):
             return None
-        columns = dict(zip(rows.records.names, rows.records.columns, strict=True))
-        if all(set(map(type, columns.get(name, ()))) == {cls} for name, (cls, _) in self._fields.items()):
-            return zip(*(columns[name] for name in self._fields), strict=True)
-        return None
+        columns = []
+        for name, (cls, _) in self._fields.items():
+            if name not in records.names:
+                return None
+            columns.append(column := records.columns[index := records.names.index(name)])
+            if records.classes[index] is not cls and set(map(type, column)) != {cls}:
+                return None
+        return self._payloads(columns)
 
 
 def flat_function(instance: ServerInstance, function: Any, name: str, *, has_flat_results: bool) -> FlatFunction | None:
@@ -127,23 +135,27 @@ class FlatRunner(Runner):
         self._encode = with_codec(unchanged, name)
 
     def run_block(self, rows: Rows) -> list[Outcome] | None:
-        if (cells := self._flat.cells_of(rows)) is None:
+        if (payloads := self._flat.payloads_of(rows)) is None:
             return None
-        invocation = self._calls.invocation_for(rows)
-        return self._calls.run_in_slices(rows, partial(self._run_some, invocation, enumerate(cells)))
+        run_some = partial(self._run_some, self._calls.invocation_for(rows), enumerate(payloads), rows.result_cells)
+        return self._calls.run_in_slices(rows, run_some)
 
-    def _run_some(self, invocation: Invocation, rows: Iterator[tuple[int, Any]], outcomes: list[Any]) -> None:
+    def _run_some(
+        self, invocation: Invocation, rows: Iterator[tuple[int, Any]], cells: list[Any], outcomes: list[Any]
+    ) -> None:
         """Like `Runner.run_each`."""
         self._set_context(work := Work(invocation.effect.batch, None, self._outcomes.now, invocation=invocation))
-        calls, call, append = self._calls, self._flat.call, outcomes.append
-        for work.index, cells in rows:
+        calls, method, flatten, append = self._calls, self._flat.method, self._flat.flatten, outcomes.append
+        for work.index, row in rows:
             context = copy_context()
             try:
                 is_interruptible = True  # see `signal_guard`
-                outcome = context.run(call, cells)
-                if type(outcome) is list:
-                    outcome = context.run(self._result_outcome, invocation, work.index, self._encode(outcome[0]))
+                fields = flatten(value := context.run(method, row))
+                outcome = (
+                    FLAT if fields else context.run(self._result_outcome, invocation, work.index, self._encode(value))
+                )
                 is_interruptible = False
+                cells += fields or ()
             except BaseException as error:  # see `_error_outcome`
                 is_interruptible = False  # noqa: F841  # read from the stack
                 outcome = context.run(self._error_outcome, invocation, work.index, 1, error)

@@ -20,9 +20,8 @@ from typing import Any, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from palm import errors
 from palm.connectors.files.connector import Files
-from palm.connectors.files.direct.plan import MAX_SPLIT_BYTES, MIN_SPLIT_BYTES, Change, Plan, grouped
+from palm.connectors.files.direct.plan import MAX_SPLIT_BYTES, MIN_SPLIT_BYTES, Change, Plan, grouped, load_failed_keys
 from palm.connectors.files.direct.splits import Answer, Problem, Request, Split, Target, WrittenFile, encode_options
 from palm.connectors.files.file_sink import FileSink
 from palm.connectors.files.locations import Location
@@ -31,7 +30,7 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Instance, Peer
 from palm.core.route import Branching, Route, Stage
 from palm.core.text.names import SPLIT
-from palm.errors import BadRequest, ConnectorError, DeadLettered, PalmError
+from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
 from palm.named_jobs.connector import Batch, JobContext
@@ -54,6 +53,8 @@ AVOID_S = 30.0
 """How long a worker that could not reach the files gets no splits."""
 
 REPORT_INTERVAL_S = 1.0
+
+_ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadRequest}
 
 log = logging.getLogger("palm.client.progress")
 
@@ -110,7 +111,9 @@ class DirectFiles(SplitSource):
         self._in_flight: dict[int, bytes] = {}
         self._sequences = count()
         self._bytes_per_s = 0.0
-        self._is_started = self._is_probing = False
+        self._is_started = self._needs_schema = False
+        self._reported_rows = 0
+        self._load_failed_key()
 
     def open(self, job: JobContext) -> None:
         self._job = job
@@ -139,11 +142,10 @@ class DirectFiles(SplitSource):
         self._count_workers()
         if is_idle and not (self._is_reducing and self._start_merging()):
             shared.flush()  # the sinks delete the hidden directory next
-            failed_keys = self._context.read(plan.load_failed_keys) if self._is_reducing else []
-            shared.late_error = failed_keys[0][1] if failed_keys else None
+            self._load_failed_key()
             return None
-        if time.monotonic() >= self._report_at:
-            self._report_at = time.monotonic() + REPORT_INTERVAL_S
+        if time.monotonic() >= self._report_at and plan.rows != self._reported_rows:
+            self._report_at, self._reported_rows = time.monotonic() + REPORT_INTERVAL_S, plan.rows
             log.info("%s rows, %d%% of the input", f"{plan.rows:,}", 100 * plan.share_done)
         return Batch((), position)
 
@@ -152,8 +154,6 @@ class DirectFiles(SplitSource):
         self._is_started, self._report_at = True, time.monotonic() + REPORT_INTERVAL_S
         self._file_sinks: list[FileSink] = [sink._sink for sink in self._sinks if sink._sink is not None]
         self._count_workers()
-        if types.payload() is None:
-            raise _refusal(f"needs a server in Python, and {self._route[0].server!r} does not describe its functions")
         if not self._workers:
             raise BadRequest(
                 f"no instance of {self._route[0].server!r} may read and write files: start it with `palm run "
@@ -167,10 +167,15 @@ class DirectFiles(SplitSource):
         self._schemas = [sink.stored_schema() for sink in self._file_sinks]
         declared = set(map(kind_of, scalars_in(types.declared_columns())))
         is_open = types.has_untyped_results() or not declared.isdisjoint(("decimal", "timestamp"))
-        self._is_probing = is_open and any(
+        self._needs_schema = is_open and any(
             sink.is_parquet_folder and not schema for sink, schema in zip(self._file_sinks, self._schemas, strict=True)
         )
         shared.spawn("sender", self._send)
+
+    def _load_failed_key(self) -> None:
+        """Make the run raise the error of a map-reduce's first failed key, once the others have been written."""
+        if self._is_reducing and (failed := self._context.read(partial(load_failed_keys, self._context.id))):
+            self._shared.late_error = failed[0][1]
 
     def _start_merging(self) -> bool:
         """Queue the second round of a map-reduce, unless it has been queued before."""
@@ -224,14 +229,19 @@ class DirectFiles(SplitSource):
             request = self._request_for(self._plan.splits[key])
         return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
 
-    def _piece_bytes(self) -> int:
-        """Return the size of a split that is one worker's share of the rest, within limits."""
+    @property
+    def _is_probing(self) -> bool:
+        """Whether the next results must settle the schema of a Parquet folder, before other splits write."""
+        return self._needs_schema and (self._plan.is_merging or not self._is_reducing)
+
+    def _share_bytes(self) -> int:
+        """Return one worker's share of the rest, but no less than is worth a split."""
         share = ceil(self._plan.left_bytes / max(1, len(self._workers)))
-        return min(MAX_SPLIT_BYTES, max(share, ceil(self._bytes_per_s * MIN_RUN_S) or MIN_SPLIT_BYTES))
+        return max(share, ceil(self._bytes_per_s * MIN_RUN_S) or MIN_SPLIT_BYTES)
 
     def _request_for(self, split: Split) -> Request:
-        piece_bytes = self._piece_bytes()
-        is_large = len(split.ranges) == 1 and split.size_bytes > 1.5 * piece_bytes and not split.is_suspect
+        share_bytes = self._share_bytes()
+        is_large = len(split.ranges) == 1 and split.size_bytes > 1.5 * share_bytes and not split.is_suspect
         targets = [
             Target(files._url, files.describe(), sink.scratch, sink.format, *sink.csv_options, schema)
             for files, sink, schema in zip(self._sinks, self._file_sinks, self._schemas, strict=True)
@@ -248,7 +258,7 @@ class DirectFiles(SplitSource):
             deadline_s=self._deadline_s,
             max_payload_bytes=self._shared.core.max_payload_bytes,
             run_s=FIRST_RUN_S if self._is_probing else RUN_S,
-            piece_bytes=piece_bytes if is_large else 0,
+            piece_bytes=min(share_bytes, MAX_SPLIT_BYTES) if is_large else 0,
             max_pieces=max(2, len(self._workers)),
             slices=self._plan.slices_of(split.partitions),
         )
@@ -273,7 +283,7 @@ class DirectFiles(SplitSource):
             raise ending
         answer = msgspec.msgpack.decode(ending, type=Answer)  # type: ignore[arg-type]  # a split has one result
         if answer.problem is not None:
-            self._on_problem(answer.peer, answer.problem)
+            self._on_problem(key, answer.peer, answer.problem)
             return [key]
         if not all(map(self._accepts, reversed(answer.files))):
             return [key]
@@ -281,13 +291,13 @@ class DirectFiles(SplitSource):
         if answer.ran_s and split.ranges:
             done_bytes = split.size_bytes - sum(one.size_bytes for one in rest)
             self._bytes_per_s = self._bytes_per_s if split.is_suspect else max(1, done_bytes) / answer.ran_s
-            rest = [part for one in rest for part in grouped(one, self._piece_bytes())]
-        if answer.ran_s and (answer.files or answer.delivered and not self._is_reducing):
-            self._is_probing = False
+            rest = [part for one in rest for part in grouped(one, self._share_bytes())]
+        if answer.ran_s and self._is_probing:
+            self._needs_schema = False  # even without results, or a strict filter would run on one worker
         self._shared.types.add_dumped(answer.types)
         return self._plan.commit(Change(key, rest, answer))
 
-    def _on_problem(self, peer: str, problem: Problem) -> None:
+    def _on_problem(self, key: bytes, peer: str, problem: Problem) -> None:
         """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
         if problem.error_class == "JobChanged":
             self._plan.check_files()
@@ -295,10 +305,11 @@ class DirectFiles(SplitSource):
         with self._shared.changed:
             self._problems[peer] = problem, time.monotonic()
             self._options.avoided.add(Peer(peer))
-            is_hopeless = not problem.is_local or self._workers <= self._problems.keys()
-        if is_hopeless:
-            error_class = errors.Forbidden if problem.error_class == "Forbidden" else ConnectorError
-            raise error_class(problem.text)
+            if not problem.is_local or self._workers <= self._problems.keys():
+                error = _ERRORS.get(problem.error_class, ConnectorError)(problem.text)
+                self._plan.forget_unread(key)
+                self._shared.stop(error)  # under the lock, or the reader could find no splits left, and finish
+                raise error
         self._shared.warn(f"the worker {peer} gets no splits for now: {problem.text}")
 
     def _accepts(self, file: WrittenFile) -> bool:

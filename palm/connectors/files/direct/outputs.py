@@ -16,7 +16,7 @@ import msgspec
 
 from palm.connectors.files.csv_writer import CsvWriter
 from palm.connectors.files.direct.allowed import AllowedFiles
-from palm.connectors.files.direct.calls import Outcome
+from palm.connectors.files.direct.calls import FLAT, Outcome
 from palm.connectors.files.direct.flat_rows import Fields
 from palm.connectors.files.direct.ranges import Rows
 from palm.connectors.files.direct.splits import Answer, Failed, FailedRow, Rejected, Target, WrittenFile
@@ -54,7 +54,7 @@ class Outputs:
     """Adds the outcomes of one split to its answer.
 
     Attributes:
-        flat_fields: The fields of the results that are tuples.
+        flat_fields: The fields of the flat results.
     """
 
     def __init__(self, answer: Answer, sinks: list[SinkFiles], types: JobTypes, form: StringForm) -> None:
@@ -73,7 +73,7 @@ class Outputs:
     def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
         indexes: Sequence[int] = range(len(outcomes))
         results: list[Any] = outcomes
-        classes = set(map(type, outcomes))
+        classes = {tuple} if outcomes.count(FLAT) == len(outcomes) else set(map(type, outcomes))
         if not classes <= {tuple, bytes, list}:
             for index, outcome in enumerate(outcomes):
                 if isinstance(outcome, Unreadable | Failed):
@@ -113,22 +113,21 @@ class Outputs:
 
     def _convert(self) -> None:
         blocks, self._blocks, self._waiting_rows, self._waiting_bytes = self._blocks, [], 0, 0
-        results = [result for result in chain.from_iterable(block[2] for block in blocks) if result != []]
-        if not results:
+        sinks, flat_rows = self._sinks, sum(ends.count(FLAT) for _, _, ends in blocks)
+        for sink in sinks if blocks else ():
+            sink.begin(blocks[0][0])
+        if flat_rows and flat_rows == sum(len(ends) - ends.count([]) for _, _, ends in blocks):
+            sinks = [sink for sink in sinks if not sink.add_flat(self.flat_fields, [rows for rows, _, _ in blocks])]
+        messages = []
+        for rows, indexes, ends in blocks if sinks else ():
+            cells = iter(rows.result_cells)
+            for index, end in zip(indexes, ends, strict=True):
+                if end is FLAT:
+                    end = msgspec.json.encode(dict(zip(self.flat_fields, cells, strict=False)))
+                if end != []:
+                    messages.append(_Message(rows, index, self._payloads_of(rows, index, end)))
+        if not messages:
             return
-        sinks, first_rows = self._sinks, blocks[0][0]
-        for sink in sinks:
-            sink.begin(first_rows)
-        if set(map(type, results)) == {tuple}:
-            sinks = [sink for sink in sinks if not sink.add_flat(self.flat_fields, results)]
-        if not sinks:
-            return
-        messages = [
-            _Message(rows, index, self._payloads_of(rows, index, result))
-            for rows, indexes, ends in blocks
-            for index, result in zip(indexes, ends, strict=True)
-            if result != []
-        ]
         if self._is_untyped:
             self._types.add_results([payload for message in messages for payload in message.results])
         reasons: dict[int, dict[int, str]] = {}
@@ -140,8 +139,6 @@ class Outputs:
         self._answer.delivered -= len(reasons)
 
     def _payloads_of(self, rows: Rows, index: int, result: Any) -> Sequence[bytes]:
-        if type(result) is tuple:
-            return [msgspec.json.encode(dict(zip(self.flat_fields, result, strict=True)))]
         results: list[bytes] = [result] if type(result) is bytes else result
         if self._is_untyped and rows.file:  # as in `palm.named_jobs.sender.send_all`
             payload = rows.records[index]
@@ -214,8 +211,8 @@ class SinkFiles:
         self._schema = schema
         self._append(tables, sum(table.nbytes for table in tables))
 
-    def add_flat(self, fields: Fields, rows: list[tuple[Any, ...]]) -> bool:
-        """Add results without JSON, if they have exactly the columns of a Parquet folder. Returns whether they do."""
+    def add_flat(self, fields: Fields, blocks: list[Rows]) -> bool:
+        """Add flat results without JSON, if they have exactly the columns of a Parquet folder. Returns whether so."""
         if not self._is_parquet_folder:
             return False
         import pyarrow
@@ -224,8 +221,11 @@ class SinkFiles:
         if self._schema is not None and not schema.equals(self._schema, check_metadata=True):
             return False
         self._schema = schema
-        arrays = map(partial(pyarrow.array, from_pandas=False), zip(*rows, strict=True), schema.types)
-        table = pyarrow.Table.from_arrays(list(arrays), schema=schema)
+        columns = [
+            pyarrow.chunked_array([rows.result_cells[index :: len(fields)] for rows in blocks], arrow_type)
+            for index, arrow_type in enumerate(schema.types)
+        ]
+        table = pyarrow.Table.from_arrays(columns, schema=schema)
         self._append([table], table.nbytes)
         return True
 

@@ -41,7 +41,7 @@ from palm.ports.journal import Transaction
 from palm.wire.source_record import Record
 
 MIN_SPLIT_BYTES, MAX_SPLIT_BYTES = 256 << 10, 64 << 20
-"""The least size of a split while the function's speed is unknown, and the size above which any split is cut."""
+"""The least size of a split while the function's speed is unknown, and the largest piece that is cut off a file."""
 
 MAX_SPLIT_FILES = 256
 """The most files in one split. Opening a remote file takes tens of milliseconds."""
@@ -74,12 +74,16 @@ class Plan:
     Attributes:
         splits: The splits that are left, by key.
         unpublished: The files of each answer that have not been published.
+        is_merging: Whether the second round of a map-reduce has begun.
         rows: The number of rows that have ended, which is also the sequence number for the next failure.
     """
 
     def __init__(self, context: SenderContext, location: Location, workers: int) -> None:
         self._context, self._shared, self._location = context, context.shared, location
         self.rows, stored = context.read(self._load)
+        if stored and not self.rows:  # nothing has been done, so the files may change
+            self._shared.record(Progress(write=self._delete_states))
+            stored = []
 
         def load(kind: int, cls: Any) -> dict[bytes, Any]:
             return {key: msgspec.msgpack.decode(value, type=cls) for found, key, value in stored if found == kind}
@@ -89,7 +93,7 @@ class Plan:
         self.unpublished: dict[bytes, list[WrittenFile]] = load(_UNPUBLISHED, list[WrittenFile])
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
         self._tables: list[WrittenTable] = list(load(_TABLE, WrittenTable).values())
-        self._is_merging = any(kind == _MERGING for kind, _, _ in stored)
+        self.is_merging = any(kind == _MERGING for kind, _, _ in stored)
         self._files: list[FileRange] = load(_FILES, list[FileRange]).get(b"", [])
         new = self.check_files()
         if not (self._files or new):
@@ -97,11 +101,11 @@ class Plan:
             raise ConnectorError(
                 f"no file matches {location.url}" + f", because {missing} does not exist" * bool(missing)
             )
-        self._files += [] if self._is_merging else new
+        self._files += [] if self.is_merging else new
         self._total_bytes = sum(one.size_bytes for one in self._files)
         self.text_columns = Partitions([one.file for one in self._files]).text_columns
-        if new and not self._is_merging:
-            split_bytes = max(MIN_SPLIT_BYTES, min(MAX_SPLIT_BYTES, self._total_bytes // (2 * workers)))
+        if new and not self.is_merging:
+            split_bytes = max(MIN_SPLIT_BYTES, min(MAX_SPLIT_BYTES, self._total_bytes // (4 * workers)))
             states = [
                 (_FILES, b"", pack(self._files)),
                 (DIRECT_REDUCES, b"", b"1" if self._shared.is_reducing else None),
@@ -117,10 +121,8 @@ class Plan:
         [(sent,)] = tx.execute("SELECT sent FROM palm_jobs WHERE id = ?", [self._context.id])
         return sent, tx.execute(query, [self._context.id, DIRECT_STAGE])
 
-    def load_failed_keys(self, tx: Transaction) -> list[tuple[str, PalmError]]:
-        query = "SELECT data FROM palm_emitted WHERE job = ? AND number = ?"
-        rows = tx.execute(query, [self._context.id, FAILED_RESULTS_NUMBER])
-        return [(id, unpack_error(error)) for (data,) in rows for id, error, _ in unpack(data)]
+    def _delete_states(self, tx: Transaction) -> None:
+        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [self._context.id, DIRECT_STAGE])
 
     def check_files(self) -> list[FileRange]:
         """Raise JobChanged if a file has changed, or is gone before it has been read. Returns the new files."""
@@ -135,14 +137,25 @@ class Plan:
             if one.name in unfinished if found is None else version_of(found) != one.version:
                 change = "was removed" if found is None else "has changed"
                 raise JobChanged(f"{one.file} in {self._location.url} {change} since the job listed it: restore it")
-        numbered = enumerate(listed.items(), len(self._files))
+        numbered = enumerate(listed.items(), max((one.number + 1 for one in self._files), default=0))
         return [FileRange(number, name, version_of(file), file.size or 0) for number, (name, file) in numbered]
+
+    def forget_unread(self, key: bytes) -> None:
+        """Drop the files of a split that have not been begun, so that a user can repair them before the next run."""
+        split = self.splits[key]
+        unread = [one for one in split.ranges if not (one.start.line or one.stop_line)]
+        names, begun = {one.name for one in unread}, [one for one in split.ranges if one not in unread]
+        if unread:
+            self._files = [one for one in self._files if one.name not in names]
+            self.commit(
+                Change(key, [replace(split, ranges=begun)] if begun else []), [(_FILES, b"", pack(self._files))]
+            )
 
     def add_merges(self, workers: int) -> list[bytes]:
         """Add the splits that merge the tables, unless they have been added before. Returns their keys."""
-        if self._is_merging:
+        if self.is_merging:
             return []
-        self._is_merging = True
+        self.is_merging = True
         size_bytes = sum(table.slices[-1].stop for table in self._tables)
         count = min(PARTITIONS, max(ceil(size_bytes / MERGE_BYTES), min(workers, ceil(size_bytes / MIN_SPLIT_BYTES))))
         bounds = [(PARTITIONS * number // count, PARTITIONS * (number + 1) // count) for number in range(count)]
@@ -197,7 +210,7 @@ class Plan:
         StateTable(job, DIRECT_STAGE).save(tx, states)
         counts = self._write_failures(tx, first, rows) if rows else Counter[str]()
         if errors := [(row.id, self._error_of(row, None)) for row in keys if row.rejected is None]:
-            save_failed_results(tx, job, [*self.load_failed_keys(tx), *errors])
+            save_failed_results(tx, job, [*load_failed_keys(job, tx), *errors])
         for row in keys:
             for sink, reason in row.rejected.reasons.items() if row.rejected else ():
                 rejection = MessageResults(None, row.id, row.payload), ResultRejected(reason)
@@ -241,6 +254,11 @@ class Plan:
         if isinstance(error, MessageFailed):
             error.sequence = sequence
         return error
+
+
+def load_failed_keys(job: int, tx: Transaction) -> list[tuple[str, PalmError]]:
+    rows = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job, FAILED_RESULTS_NUMBER])
+    return [(id, unpack_error(error)) for (data,) in rows for id, error, _ in unpack(data)]
 
 
 def grouped(split: Split, split_bytes: int) -> list[Split]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Iterator, Sequence
 
 from palm.connectors.files.block import Block, ColumnRows
@@ -20,8 +20,8 @@ from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.records import encode_payloads
 from palm.named_jobs.unreadable import Unreadable
 
-BLOCK_ROWS = 4096
-"""The most rows that pass from the thread of a split to the function at once."""
+BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
+"""The rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
 
 _MAX_JSON_RATIO = 6
 """The most bytes that a character takes in JSON."""
@@ -36,6 +36,7 @@ class Rows:
         id_prefix: The id of a message is this and its line. It is None if the file's name is the id.
         offsets: The bytes before the first message, and up to the last.
         runs_to_end: Whether it would be slow to continue from `mark`, as in a compressed file.
+        result_cells: The fields of all flat results, in one list. Tuples would slow the garbage collector.
     """
 
     range: FileRange
@@ -45,6 +46,7 @@ class Rows:
     mark: Any
     offsets: tuple[int, int]
     runs_to_end: bool
+    result_cells: list[Any] = field(default_factory=list)
 
     @property
     def file(self) -> str:
@@ -73,6 +75,7 @@ class RangeReader:
         self.options = options = decode_options(request.options)
         self._request = request
         self._types = types
+        self._block_chars = BLOCK_CHARS // 4 + 1
 
         def hinted_fields() -> Any:
             return types.payload() or {}
@@ -94,21 +97,22 @@ class RangeReader:
         done = set(one.done)
         while True:
             mark = self.reader.tell() or mark
-            blocks = self._read_chunk() if self.options.chunk and id_prefix else self._read_rows(as_columns)
-            if not blocks:
+            lines, records = self._read_chunk() if self.options.chunk and id_prefix else self._read_rows(as_columns)
+            if not lines:
                 return
             offsets = self._offset_of(mark), self._offset_of(self.reader.tell() or mark)
-            for lines, records in blocks:
-                stop = len(lines) if one.stop_line is None else bisect_left(lines, one.stop_line)
-                is_last, wanted = stop < len(lines), slice(bisect_left(lines, one.start.line), stop)
-                lines, records = lines[wanted], records[wanted]
-                if not done.isdisjoint(lines if done else ()):
-                    records = [record for line, record in zip(lines, records, strict=True) if line not in done]
-                    lines = [line for line in lines if line not in done]
-                if lines:
-                    yield Rows(one, lines, self._checked(records), id_prefix, mark, offsets, self.runs_to_end)
-                if is_last:
-                    return
+            first = bisect_left(lines, one.start.line)
+            stop = len(lines) if one.stop_line is None else bisect_left(lines, one.stop_line)
+            is_last = stop < len(lines)
+            if first or is_last:
+                lines, records = lines[first:stop], records[first:stop]
+            if done and not done.isdisjoint(lines):
+                records = [record for line, record in zip(lines, records, strict=True) if line not in done]
+                lines = [line for line in lines if line not in done]
+            if lines:
+                yield Rows(one, lines, self._checked(records), id_prefix, mark, offsets, self.runs_to_end)
+            if is_last:
+                return
 
     def _offset_of(self, mark: Any) -> int:
         one, offset = self.range, 0
@@ -118,28 +122,20 @@ class RangeReader:
             offset = int(mark[1], 16) % 2**64  # the higher bits are the state of the decoder
         return one.start.offset if self.runs_to_end else max(one.start.offset, min(offset, one.stop_offset))
 
-    def _read_rows(self, as_columns: bool) -> list[Block]:
-        """Return the next rows: some by column, followed by some that are not."""
-        reader, plain = self.reader, list[Block]()
-        if not (as_columns and isinstance(reader, CsvRows)) or self._constants:
-            return [block] if (block := self._read_records(BLOCK_ROWS)).lines else []
-        max_chars = self._request.max_payload_bytes // _MAX_JSON_RATIO
-        rows = chars = 0
-        while rows < BLOCK_ROWS and chars < BATCH_BYTES:
-            block = reader.read_columns(BATCH_BYTES, max_chars)
-            if not isinstance(block.records, ColumnRows):
-                return [*_joined(plain), block] if block.lines else _joined(plain)
-            plain.append(block)
-            rows, chars = rows + len(block.lines), chars + block.records.chars
-        return _joined(plain)
+    def _read_rows(self, as_columns: bool) -> Block:
+        if as_columns and isinstance(self.reader, CsvRows) and not self._constants:
+            block = self.reader.read_columns(self._block_chars, self._request.max_payload_bytes // _MAX_JSON_RATIO)
+            # One unusual row sends its whole block through JSON, so blocks stay small where there are many.
+            is_plain = isinstance(block.records, ColumnRows)
+            self._block_chars = min(2 * self._block_chars, BLOCK_CHARS) if is_plain else BLOCK_CHARS // 32 + 1
+            return block
+        return self._read_records(BLOCK_ROWS)
 
-    def _read_chunk(self) -> list[Block]:
+    def _read_chunk(self) -> Block:
         assert self.options.chunk, "the job reads chunks"
         lines, records = self._read_records(self.options.chunk)
-        if not lines:
-            return []
         messages = as_chunk(list(records), self.reader, self.format, self._constants)
-        return [Block([lines[0]] * len(messages), messages)]
+        return Block(list(lines[:1]) * len(messages), messages)
 
     def _read_records(self, count: int) -> Block:
         """Read like `FileSource`, so that chunks end at the same rows."""
@@ -163,10 +159,3 @@ class RangeReader:
         for index, reason in reasons.items():
             checked[index] = Unreadable(reason, payloads[index])
         return checked
-
-
-def _joined(blocks: list[Block]) -> list[Block]:
-    if not blocks:
-        return []
-    rows: list[Any] = [block.records for block in blocks]
-    return [Block(range(blocks[0].lines[0], blocks[-1].lines[-1] + 1), ColumnRows.join(rows))]

@@ -15,6 +15,8 @@ from itertools import accumulate, chain, pairwise
 from types import GeneratorType
 from typing import Any, Callable, Iterator
 
+import msgspec
+
 from palm.connectors.files.direct.calls import Block, Calls, Outcome
 from palm.connectors.files.direct.flat_rows import FlatFunction
 from palm.connectors.files.direct.outputs import FILE_BYTES, SinkFiles, file_id
@@ -64,12 +66,11 @@ class Shuffle(MapFolding):
 
     def run_block(self, rows: Rows) -> list[Outcome]:
         self._first_rows = self._first_rows or rows
-        cells = None if self._flat is None else self._flat.cells_of(rows)
-        call: Callable[[Any], Any] = self._mapper if cells is None or self._flat is None else self._flat.call
-        items = enumerate(rows.records if cells is None else cells)
-        outcomes = self._calls.run_in_slices(
-            rows, partial(self._map_some, self._calls.invocation_for(rows), call, items)
-        )
+        payloads = None if self._flat is None else self._flat.payloads_of(rows)
+        call: Callable[[Any], Any] = self._mapper if payloads is None or self._flat is None else self._flat.method
+        items = enumerate(rows.records if payloads is None else payloads)
+        map_some = partial(self._map_some, self._calls.invocation_for(rows), call, items)
+        outcomes = self._calls.run_in_slices(rows, map_some)
         if len(self._table.values) >= TABLE_KEYS or self._table.size_bytes >= FILE_BYTES:
             self.flush()
         return outcomes
@@ -90,51 +91,61 @@ class Shuffle(MapFolding):
         self, invocation: Invocation, call: Callable[[Any], Any], items: Iterator[tuple[int, Any]], outcomes: list[Any]
     ) -> None:
         """Map rows until the slice is over. Immutable pairs are checked and folded together, which is much faster."""
-        work, first, calls = self._enter(invocation), len(outcomes), self._calls
+        work, first, calls, is_immutable = self._enter(invocation), len(outcomes), self._calls, self._is_immutable
         begins, batch = calls.instance.invoker.context.begins, invocation.effect.batch
+        cells: list[Any] = []
         for work.index, item in items:
             if begins is not None:
                 begins(batch.header, batch.sequences[work.index], 1)
+            context = copy_context()
             try:
                 is_interruptible = True  # see `signal_guard`
-                outcome: Any = item if type(item) is Unreadable else copy_context().run(self._map_row, call, item)
+                pairs = [] if (is_unreadable := type(item) is Unreadable) else context.run(call, item)
+                if is_immutable and type(pairs) is list and len(pairs) == 1 and type(pair := pairs[0]) is tuple:
+                    cells += pair if len(pair) == 2 else self._cells_of(pairs)
+                else:
+                    cells += context.run(self._cells_of, pairs)
                 is_interruptible = False
+                outcomes.append(item if is_unreadable else len(cells))
             except KeyboardInterrupt:  # as in `MapFolding.add`
                 raise
             except BaseException as error:  # anything else that user code raises fails the row
                 is_interruptible = False  # noqa: F841  # read from the stack
-                outcome = self._map_failure(error)
-            outcomes.append(outcome)
+                outcomes.append(self._map_failure(error))
             if calls.is_slice_over:
                 break
-        copy_context().run(self._fold_waiting, outcomes, first)
+        outcomes[first:] = copy_context().run(self._fold_cells, cells, outcomes[first:])
 
-    def _map_row(self, call: Callable[[Any], Any], item: Any) -> list[Any]:
-        """Return the pairs that have yet to be folded."""
-        pairs = call(item) if call is self._mapper else call(item)[0]
-        if self._is_immutable and (type(pairs) is list or type(pairs) is GeneratorType):
-            return [pair if type(pair) is tuple else copy(pair) for pair in pairs]
+    def _cells_of(self, pairs: Any) -> list[Any]:
+        """Return a row's immutable keys and values in turn. Any others are folded at once."""
+        if self._is_immutable and type(pairs) in (list, GeneratorType):
+            pairs = [pair if type(pair) is tuple else copy(pair) for pair in pairs]
+            if all(type(pair) is tuple and len(pair) == 2 for pair in pairs):
+                return [*chain(*pairs)]
         read = self._codec.read(pairs)
         if self._is_immutable:
-            return list(zip(*read[:2], strict=True))
+            return [*chain(*zip(*read[:2], strict=True))]
         self._add_read(*read)
         return []
 
-    def _fold_waiting(self, outcomes: list[Any], first: int) -> None:
-        """Fold the pairs in `outcomes` from the index `first` on, and replace them with the outcomes of their rows."""
-        waiting = outcomes[first:]
-        if set(map(type, waiting)) == {list}:
-            with suppress(BadPair):
-                self._add_read(*self._codec.read(list(chain.from_iterable(waiting))))
-                outcomes[first:] = [[]] * len(waiting)
-                return
-        for index, pairs in enumerate(waiting, first):
-            try:
-                if type(pairs) is list:
-                    self._add_read(*self._codec.read(pairs))
-                    outcomes[index] = []
-            except BadPair as error:
-                outcomes[index] = self._map_failure(error)
+    def _fold_cells(self, cells: list[Any], ends: list[Any]) -> list[Any]:
+        """Fold keys and values, and return the rows' outcomes. `ends` has the end of a row's cells, or its error."""
+        codec, keys, values = self._codec, cells[::2], cells[1::2]
+        if set(map(type, ends)) == {int} and codec.key.is_plain(keys) and codec.value.is_plain(values):
+            self._add_read(keys, values, codec.size_of(keys), len(msgspec.json.encode(values)))
+            return [[]] * len(ends)
+        start = 0
+        for index, end in enumerate(ends):
+            if type(end) is int:
+                try:
+                    self._add_read(
+                        *codec.read(list(zip(keys[start : end // 2], values[start : end // 2], strict=True)))
+                    )
+                    ends[index] = []
+                except BadPair as error:
+                    ends[index] = self._map_failure(error)
+                start = end // 2
+        return ends
 
     def _add_read(self, keys: list[Any], values: list[Any], key_bytes: int, value_bytes: int) -> None:
         table, count = self._table, len(self._table.values)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from contextlib import ExitStack, closing
 from dataclasses import replace as replace_fields
 from functools import cached_property
@@ -26,7 +27,7 @@ from palm.core.effect import Invoke
 from palm.core.message import Failure, Status
 from palm.core.route import Stage
 from palm.core.text.names import SPLIT
-from palm.errors import BadRequest, ConnectorError, Forbidden, JobCancelled, JobChanged
+from palm.errors import PACKAGE, BadRequest, ConnectorError, Forbidden, JobCancelled, JobChanged
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.unreadable import Unreadable
@@ -39,6 +40,10 @@ from palm.wire.failure import encode_failure
 
 REMEMBERED_FILES = 64
 """The number of CSV files whose decisions are kept, because making them may take another pass through the file."""
+
+
+class Refused(BadRequest):
+    """The server cannot run the job directly, whatever its files."""
 
 
 class SplitQueue:
@@ -92,7 +97,7 @@ class SplitQueue:
             )
             text = f"{attempt.subject if attempt else 'a split is invalid'}: {error_text(error)}"
             problem = Problem("ConnectorError", escape_for_storage(text), is_local)
-            if isinstance(error, Forbidden | JobChanged | ConnectorError):
+            if isinstance(error, Forbidden | JobChanged | ConnectorError | Refused):
                 problem = Problem(type(error).__name__, escape_for_storage(str(error)), is_local)
             answer = Answer(problem=problem)
         if answer is None:
@@ -157,10 +162,13 @@ class _Attempt:
         instance, header = self._instance, self._split.effect.batch.header
         kind = instance.settings.traits.kind
         if not kind.runs_directly or len(header.route) > 1 or kind.maps and not self._request.targets:
-            raise BadRequest(f"a {kind.name} cannot run this job directly")
+            raise Refused(f"a {kind.name} cannot run this job directly")
         for stage, (_, function) in enumerate(self._route):
             if function not in instance.functions:
-                raise BadRequest(f"the worker has no function {function!r}")
+                raise Refused(f"the worker has no function {function!r}")
+            code = getattr(inspect.unwrap(instance.functions[function]), "__code__", None)
+            if code is not None and code.co_filename.startswith(PACKAGE):  # it stands for a function in another program
+                raise Refused("a direct job needs a server that is written in Python: omit direct=True")
             if reason := instance.denial_reason(replace_fields(header, route=self._route, stage=stage)):
                 raise Forbidden(reason)
 
