@@ -53,7 +53,7 @@ FIXED_CASES = (
         service_s=0.05,
     ),
     Case(route=[Stage("work.transfer")], instances=3, faults=(Fault(0.3, "stop", "work", 7.0),)),
-    Case(route=[Stage("butterfly.transfer")], instances=3, faults=(Fault(0.3, "stop", "butterfly", 7.0),)),
+    Case(route=[Stage("butterfly.transfer")], instances=3, faults=(Fault(0.03, "stop", "butterfly", 7.0),)),
 )
 """CI runs these too, because its few generated cases change with PALM's source and may miss a required event."""
 
