@@ -131,7 +131,7 @@ class JobTypes:
             result = (self._columns_of(index) or FunctionColumns()).result
             if stage_after(self._route, index) == len(self._route) and not branches_after(self._route, index):
                 self._declared = common_type(self._declared, result)
-            else:
+            elif not _is_tuple_with_bytes(result):  # a later stage may put text in their place; bytes keep their marks
                 self._hinted = _merge(self._hinted, result)
 
     def add_results(self, results: list[bytes]) -> None:
@@ -286,6 +286,12 @@ def _recode_rows(payloads: list[bytes], columns: Mapping[str, tuple[ColumnType, 
 
 def _is_untyped(declared: ColumnType) -> bool:
     return not isinstance(declared, dict) or None in declared.values() or bool({"json", MIXED} & scalars_in(declared))
+
+
+def _is_tuple_with_bytes(result: ColumnType) -> bool:
+    if isinstance(result, dict) and "0" in result:  # a tuple of fixed length
+        result = list(result.values())
+    return isinstance(result, list) and "binary" in map(kind_of, result)
 
 
 def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import sqlite3
 import tracemalloc
 from contextlib import closing
@@ -59,6 +61,12 @@ class Untyped(palm.MapReduceServer):
 class Prices(palm.RegisteredServer):
     def price(self, line: str) -> tuple[bytes, Decimal, dict]:
         return line.encode(), Decimal("1.50"), {"a": 1}
+
+    def items(self, line: str) -> tuple[bytes, ...]:
+        return line.encode(), b"1"
+
+    def as_text(self, payload: bytes) -> bytes:
+        return json.dumps([base64.b64decode(json.loads(payload)[0]).decode(), "more", None]).encode()
 
 
 @pytest.fixture(autouse=True)
@@ -155,6 +163,13 @@ def test_items_of_a_tuple_reach_a_table_with_their_types(sim: Simulation) -> Non
     execute(sim, "CREATE TABLE counts (word BLOB UNIQUE, price REAL, extra JSON)")
     sim.client().run("job", ["two", ""], "prices.price", into=table(sim, key="word"))
     assert sorted(execute(sim, "SELECT * FROM counts")) == [(b"", 1.5, '{"a":1}'), (b"two", 1.5, '{"a":1}')]
+
+
+@pytest.mark.parametrize("function", ["price", "items"])
+def test_text_from_a_later_stage_does_not_inherit_the_bytes_of_a_tuple(sim: Simulation, function: str) -> None:
+    execute(sim, "CREATE TABLE counts (word UNIQUE, note, extra)")
+    sim.client().run("job", ["word"], [f"prices.{function}", "prices.as_text"], into=table(sim, key="word"))
+    assert execute(sim, "SELECT * FROM counts") == [("word", "more", None)]
 
 
 def test_bytes_and_text_in_pairs_without_hints_stay_apart(sim: Simulation) -> None:
