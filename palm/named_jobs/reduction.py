@@ -5,7 +5,7 @@ finish once every key has a result. If some keys fail, the results of the others
 unfinished. The next run reduces them again, and commits only the keys that are missing.
 
 Messages that have failed and are retried form a later pass, whose results cover only those messages. It is refused if
-they could replace the totals of an earlier pass in a keyed sink.
+they could replace the totals of an earlier pass in a keyed sink, or if those totals already include the messages.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ class _History(msgspec.Struct):
     """The `ResultKey` of each result that the unfinished pass has committed."""
     failed_messages: set[int] = set()
     """The messages that have failed in the unfinished pass. Their retries wait for the next."""
+    counted_messages: set[int] = set()
+    """The messages that failed only when a pass was repeated, so that its earlier results include them."""
 
 
 class ReductionSender:
@@ -92,8 +94,12 @@ class ReductionSender:
                 return
             shared.flush()
             raise errors[0][1]
-        if len(failures) < len(shared.retrying) and self._would_replace(segment.emitted_keys, results):
-            self._refuse_retry(failures)
+        retried = shared.retrying.keys() - failures.keys()
+        if retried & self._history.counted_messages:
+            self._refuse_retry(failures, "the totals from an earlier run already include some of them")
+            return
+        if retried and self._would_replace(segment.emitted_keys, results):
+            self._refuse_retry(failures, "their totals could replace those of the other messages in a keyed sink")
             return
 
         history = self._next_history([key for key, _ in kept], failures, has_ended=not errors)
@@ -139,11 +145,11 @@ class ReductionSender:
         if has_ended and not failed_messages:
             return None
         kept = history.kept.union(keys)
+        counted_messages = history.counted_messages.union(failures if history.kept else ())
         if not has_ended:
-            return pack(_History(history.earlier_keys, kept, failed_messages))
-        if history.earlier_keys is None:
-            return None
-        return pack(_History(history.earlier_keys.union(key for _, key in kept)))
+            return pack(_History(history.earlier_keys, kept, failed_messages, counted_messages))
+        earlier_keys = None if history.earlier_keys is None else history.earlier_keys.union(key for _, key in kept)
+        return pack(_History(earlier_keys, counted_messages=counted_messages))
 
     # -- retries ------------------------------------------------------------------------------------------------------
 
@@ -162,12 +168,11 @@ class ReductionSender:
         sinks = [sink for sink in self._sinks if isinstance(sink, Connector)]
         return any(self._shared.retry(partial(sink.replaces_by_key, results)) for sink in sinks)
 
-    def _refuse_retry(self, failures: dict[int, Ending]) -> None:
+    def _refuse_retry(self, failures: dict[int, Ending], reason: str) -> None:
         shared = self._shared
         shared.late_error = refusal = BadRequest(
-            f"the failed messages of the job {shared.name!r} cannot be retried, because their totals would replace "
-            "those of the other messages in a keyed sink: delete the job with `palm jobs delete` or "
-            f"client.named_jobs.delete({shared.name!r}), and run it again"
+            f"the failed messages of the job {shared.name!r} cannot be retried, because {reason}: delete the job with "
+            f"`palm jobs delete` or client.named_jobs.delete({shared.name!r}), and run it again"
         )
         sequences = list(shared.retrying)
         endings = [failures.get(sequence, refusal) for sequence in sequences]

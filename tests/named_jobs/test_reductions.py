@@ -149,6 +149,23 @@ def test_retry_does_not_replace_a_total_under_a_primary_key(sim: Simulation, has
     assert execute(sim, "SELECT * FROM counts") == [("a", 2)]
 
 
+@pytest.mark.parametrize("failing", [["a b"], ["a b", "b c"]])
+def test_retry_does_not_count_a_message_again_that_the_kept_totals_include(sim: Simulation, failing) -> None:
+    client, lines = sim.client(), ["a b", "b c"]
+    BROKEN.add(2)
+    with pytest.raises(HandlerFailed):
+        client.run("job", lines, "words.add")
+    BROKEN.clear()
+    BROKEN.update(failing)
+    client.run("job", lines, "words.add")
+    before = results(client)
+    BROKEN.clear()
+    client.named_jobs.retry("job")
+    with pytest.raises(BadRequest, match="already include.*delete the job"):
+        client.run("job", lines, "words.add")
+    assert results(client) == before and client.named_jobs.info("job").ledger.failed == len(failing)
+
+
 def test_retry_of_every_message_fills_a_keyed_table(sim: Simulation) -> None:
     client = sim.client()
     BROKEN.add("a a")
