@@ -33,6 +33,16 @@ class Payments(KeyedServer):
         return None, payment
 
 
+class Totals(palm.MapReduceServer):
+    def map(self, update: dict) -> list[tuple[int, int]]:
+        assert os.path.exists(update["gate"])
+        return [(update["key"], 1)]
+
+    @palm.function(finish=lambda key, count: {"key": key, "n": count})
+    def add(self, one: int, other: int) -> int:
+        return one + other
+
+
 class Updates(palm.RegisteredServer):
     @palm.function(concurrency=8)
     def row(self, update: dict) -> dict:

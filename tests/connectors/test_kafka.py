@@ -7,7 +7,7 @@ import re
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache
@@ -109,7 +109,7 @@ def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def served(letters: Cluster) -> None:
-    for server in ("Users", "Minutes", "Relay", "Payments", "Updates"):
+    for server in ("Users", "Minutes", "Relay", "Payments", "Totals", "Updates"):
         letters.serve(script=f"{stream_servers.__file__}:{server}")
 
 
@@ -435,6 +435,18 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
     written = [(dict(record.headers())["palm-id"], json.loads(record.value())) for record in broker.records(topic)]
     assert {row["key"]: row for _, row in written} == {row["key"]: row for row in rows}
     assert sorted(row["n"] for row in dict(written).values()) == list(range(len(rows)))
+
+
+@pytest.mark.parametrize(("key", "totals"), [("key", [2]), (None, [2, 1])])
+def test_retry_of_a_reduction_adds_a_total_only_to_a_topic_without_keys(broker, served, client, tmp_path, key, totals):
+    topic, gate = broker.topic([]), tmp_path / "gate"
+    rows = [{"key": 1, "gate": str(path)} for path in (tmp_path, tmp_path, gate)]
+    client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
+    gate.touch()
+    client.named_jobs.retry(topic)
+    with pytest.raises(BadRequest, match="keyed sink") if key else nullcontext():
+        client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
+    assert [json.loads(record.value())["n"] for record in broker.records(topic)] == totals
 
 
 @pytest.mark.reaches("a source goes back", "a partition is added", "retention deletes an unread record")
