@@ -17,7 +17,7 @@ NAMES = (
     *("shapes", "other_shapes", "word_count", "word_count_keys", "word_count_memory"),
     *("keyed_totals", "keyed_million", "keyed_memory"),
     *("csv_job", "file_memory", "pydantic_models"),
-    *("file_convert", "file_totals"),
+    *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
@@ -30,7 +30,10 @@ NAMES = (
 """The benchmarks. Each is a module whose function `measure` returns a `Figure` or yields several."""
 
 ROUNDS = 5
-SLOW = ("word_count_keys", "keyed_million", "shared_server", "scale_out", "overload", "sick_worker")
+SLOW = (
+    *("word_count_keys", "keyed_million", "direct_keys", "direct_scale", "direct_slow"),
+    *("shared_server", "scale_out", "overload", "sick_worker"),
+)
 """The benchmarks that have one round by default, because it takes most of a minute."""
 
 

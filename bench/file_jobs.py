@@ -1,7 +1,7 @@
 """Runs the benchmarks of named jobs from two million CSV rows to a folder, on two workers, and checks every result.
 
 The workload `convert` calls a function for each row and writes Parquet, and `totals` adds up the rows by customer.
-Spark needs the extra `bench`, and Java.
+`slow` is `convert` with a function that sleeps. Spark needs the extra `bench`, and Java.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,8 +22,13 @@ from bench.processes import REPOSITORY, Fleet, ask, cpu_s, peak_rss_kib, python_
 from bench.release import released_tree
 from bench.table import RELEASE
 
+WORKLOADS = "convert", "totals"
+MIN_CEILING, MAX_JOURNAL_MB = 25, 5
+
 SMOKE_ROWS = 2_000
-WARM_UP_ROWS = 2_000
+
+WARM_UP_SHARE = 0.05
+"""The share of the rows with which PALM warms up. A tiny input would reach only one worker."""
 
 SPARK_WARM_UP_JOBS = 2
 """Spark keeps getting faster for a while, as its JVM compiles. These jobs read the whole input."""
@@ -53,28 +59,32 @@ class Setup:
         self._out = folder / "out"
         self._job = {"workload": workload, "source": f"{folder}/in", "out": str(self._out)}
         orders.write(folder / "in")
-        orders._replace(rows=min(orders.rows, WARM_UP_ROWS)).write(folder / "warm_up")
+        orders._replace(rows=int(orders.rows * WARM_UP_SHARE)).write(folder / "warm_up")
 
-    def start_palm(self, package: Path = REPOSITORY, *, workers: int = 2) -> Callable[[], Run]:
+    def start_palm(self, package: Path = REPOSITORY, *, is_direct: bool, workers: int = 2) -> Callable[[], Run]:
         fleet, workload, etcd = self._fleet, self._workload, self._fleet.registry()
         command = ["run", f"bench.file_palm:{workload.title()}", "--workers", str(workers), "--etcd", etcd]
+        options = {}
+        if is_direct:
+            command += ["--allow-files", str(self._folder)]
+            options["direct"] = True
         supervisor = fleet.start("-P", "-m", "palm", *command, PYTHONPATH=python_path(package))
         roles = ask("bench.client:instances", etcd=etcd, server=workload, count=workers + (workload == "totals"))
         pids = [supervisor.pid, *(child.pid for child in psutil.Process(supervisor.pid).children(recursive=True))]
-        warm_up = f"{self._folder}/warm_up"
-        next_job = fleet.rounds("bench.file_palm:jobs", package, etcd=etcd, warm_up=warm_up, options={}, **self._job)
+        job = self._job | {"etcd": etcd, "warm_up": f"{self._folder}/warm_up"}
+        next_job = fleet.rounds("bench.file_palm:jobs", package, options=options, **job)
         next_job()
 
         def run() -> Run:
             self._clear_output()
             begin_s = cpu_s(pids)
-            job = next_job()
-            ceiling = (cpu_s(pids) - begin_s) / job["client_cpu_s"]
+            measured = next_job()
+            ceiling = (cpu_s(pids) - begin_s) / measured["client_cpu_s"]
             self._orders.check(workload, self._out)
-            peaks = {"client": job["client_kib"]}
+            peaks = {"client": measured["client_kib"]}
             for pid, role in roles.items():  # the largest of each role, because workers do not get equal shares
                 peaks[role] = max(peaks.get(role, 0), peak_rss_kib(int(pid)))
-            return Run(job["seconds"], ceiling, job["journal_mb"], peaks)
+            return Run(measured["seconds"], ceiling, measured["journal_mb"], peaks)
 
         return run
 
@@ -103,10 +113,10 @@ def set_up(workload: str, orders: Orders) -> Iterator[Setup]:
 
 
 def compare(workload: str, *, smoke: bool, rounds: int) -> Iterator[Figure]:
-    """Measure PALM, the previous release and Spark in alternating rounds."""
+    """Measure PALM with and without `direct`, the previous release and Spark, in alternating rounds."""
     with released_tree("palm") as release, set_up(workload, Orders(SMOKE_ROWS) if smoke else Orders()) as setup:
-        slow = {"ordinary": setup.start_palm(), "released": setup.start_palm(release)}
-        quick: dict[str, Callable[[], Any]] = {}
+        slow = {"ordinary": setup.start_palm(is_direct=False), "released": setup.start_palm(release, is_direct=False)}
+        quick: dict[str, Callable[[], Any]] = {"direct": setup.start_palm(is_direct=True)}
         if is_installed("Spark", "pyspark") and shutil.which("java"):
             quick["Spark"] = setup.start_spark(0 if smoke else SPARK_WARM_UP_JOBS)
         runs: dict[str, list[Any]] = {system: [] for system in quick | slow}
@@ -114,8 +124,22 @@ def compare(workload: str, *, smoke: bool, rounds: int) -> Iterator[Figure]:
             for system, run in (quick if number % SLOW_EVERY else quick | slow).items():
                 runs[system].append(run())
     spark = {"Spark": runs["Spark"]} if "Spark" in runs else {}
-    seconds = {"PALM": _each("seconds", runs["ordinary"]), RELEASE: _each("seconds", runs["released"]), **spark}
-    yield among(f"file_{workload}", "s", seconds, RELEASE, "at most", 0.7)
+    direct, ordinary, released = runs["direct"], runs["ordinary"], runs["released"]
+    name = f"file_{workload}"
+    seconds = {"PALM": _each("seconds", ordinary), RELEASE: _each("seconds", released), **spark}
+    yield among(name, "s", seconds, RELEASE, "at most", 0.7)
+    yield among(f"{name}_direct", "s", {"PALM": _each("seconds", direct), **spark}, "Spark", "at most")
+    ceilings = {"PALM": _each("ceiling", direct), "without `direct`": _each("ceiling", ordinary)}
+    yield bounded(f"{name}_ceiling", "workers", ceilings, "at least", MIN_CEILING)
+    journals = {"PALM": _each("journal_mb", direct), "without `direct`": _each("journal_mb", ordinary)}
+    yield bounded(f"{name}_journal", "MB", journals, "at most", MAX_JOURNAL_MB)
+
+
+def bounded(name: str, unit: str, results: dict[str, list[float]], bound: str, limit: float) -> Figure:
+    """Like `among`, for a target that is a number and not a ratio."""
+    figure = among(name, unit, results, "", bound)
+    is_met = figure.palm >= limit if bound == "at least" else figure.palm <= limit
+    return replace(figure, target=f"{bound} {limit:g}", met=is_met)
 
 
 def _each(field: str, runs: list[Run]) -> list[float]:

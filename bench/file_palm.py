@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from time import perf_counter, process_time
+from time import perf_counter, process_time, sleep
 from typing import Any
 
 import palm
@@ -14,9 +14,17 @@ from bench.durable import journal_folder
 from bench.orders import Invoice, Order
 from bench.processes import peak_rss_kib
 
+SLEEP_S = 0.005
+
 
 class Convert(palm.RegisteredServer):
     def run(self, order: Order) -> Invoice:
+        return orders.invoice_for(order)
+
+
+class Slow(palm.RegisteredServer):
+    def run(self, order: Order) -> Invoice:
+        sleep(SLEEP_S)
         return orders.invoice_for(order)
 
 
