@@ -91,10 +91,11 @@ def test_a_recording_becomes_a_plan(reader: Reader) -> None:
 
 
 def test_django_worker_runs_the_tasks_of_an_order(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reader's project is the example shop, without its tasks and its settings for PALM."""
+    """The reader's project is the example shop, without its tasks, its pages and its settings for PALM."""
     project = DOCS.parent / "examples/django_shop"
     shutil.copy(project / "manage.py", reader.folder)
     shutil.copytree(project / "shop", reader.folder / "shop")
+    (reader.folder / "shop/urls.py").write_text("urlpatterns = []\n")
     (_, settings), (_, tasks), (_, orders), (_, commands), (_, shown) = opening("django")
     reader.save(tasks)
     reader.save(orders)
