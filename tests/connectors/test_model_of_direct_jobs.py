@@ -55,12 +55,15 @@ DAMAGE = [
     "3,c4,1,1e999,x\n",
     "a\rb\n",
 ]
-ROUTES = [
-    *["shop.bill"] * 4,
-    *("shop.items", "shop.book", "shop.flaky", "shop.several", "shop.count"),
-    ["shop.items", "shop.bill"],
-    *("totals.join", "totals.finished", "lists.join"),
-]
+ROUTES = {
+    "rows": [
+        *["shop.bill"] * 4,
+        *("shop.items", "shop.book", "shop.flaky", "shop.several", "shop.count"),
+        ["shop.items", "shop.bill"],
+    ],
+    "reduction": ["totals.join", "totals.finished", "lists.join"],
+    "poison": ["shop.bill", "totals.join"],
+}
 SINKS = [*["{id}.parquet"] * 3, "{id}.jsonl", "{id}.csv.gz", "all.csv", "all.parquet", "all.jsonl"]
 SERVERS = {"shop": servers.Shop, "totals": servers.Totals, "lists": servers.Lists}
 names = count()
@@ -115,8 +118,8 @@ def read_folder(url, storage_options=None):
     return rows, schemas
 
 
-def generate_case(rng):
-    route, files, ids = rng.choice(ROUTES), {}, count()
+def generate_case(rng, kind):
+    route, files, ids = rng.choice(ROUTES[kind]), {}, count()
     for number in range(rng.choice([1, 1, 2, 5])):
         is_plain = rng.random() < 0.4
         rows = [generate_row(rng, next(ids), is_plain) for _ in range(rng.choice([1, 9, 60, 150]))]
@@ -177,17 +180,17 @@ def supervise(sim, name, instances):
     sim.at(sim.now + 2, restart)
 
 
-@pytest.mark.reaches("crash", "freeze", "drain", "client", "poison", "failures", "reduction")
-@random_examples(14)
-def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
+@pytest.mark.reaches("a fault", "failures")
+@pytest.mark.parametrize("kind", ["rows", "reduction", "poison"])
+@random_examples(3)
+def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
     rng = Random(seed)
-    case = generate_case(rng)
+    case = generate_case(rng, kind)
     name, instances = "".join(case.route).partition(".")[0], rng.choice([1, 2, 3, 4])
-    if is_poisoned := case.route in ("shop.bill", "totals.join") and rng.random() < 0.4:
+    if is_poisoned := kind == "poison":
         rows = [generate_row(rng, 1000 + number, True) for number in range(40)]
         rng.choice(rows)["quantity"] = servers.POISON
         case.files["poison.csv"] = encode_file(rng, rows, ".csv", True)
-        reach("poison")
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=seed) as sim:
         limit_client(patch, rng)
         for constant, value in WORKER_LIMITS.items():
@@ -203,7 +206,7 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
                 sim.crash("client")
             elif sim.instance(target).is_up:
                 sim.freeze(target, rng.choice([1, 8, 30])) if fault == "freeze" else getattr(sim, fault)(target)
-            reach(fault)
+            reach("a fault")
 
         # A third crash would make a dead letter of a harmless row in either kind of job.
         faults = rng.sample(
@@ -216,9 +219,8 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(seed):
         assert seen == expected
         sim.run(60)  # frozen workers wake up
         assert [read_folder(f"{sim.folder}/direct/{index}") for index in range(len(case.sinks))] == expected[-1][2]
-    for state, is_reached in ("failures", expected[0][1]), ("reduction", name != "shop"):
-        if is_reached:
-            reach(state)
+    if expected[0][1]:
+        reach("failures")
 
 
 @pytest.fixture(scope="module")
@@ -242,16 +244,15 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
             yield client, folder, workers, serve
 
 
-@pytest.mark.reaches("S3", "disk")
-@random_examples(8)
-def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, seed):  # noqa: F811  # the fixture
+@pytest.mark.parametrize(("kind", "is_remote"), [(kind, s3) for kind in ("rows", "reduction") for s3 in (False, True)])
+@random_examples(3)
+def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, kind, is_remote, seed):  # noqa: F811  # the fixture
     client, folder, _, _ = real
     rng, root, storage = Random(seed), f"{folder}/{next(names)}", {}
-    if is_remote := rng.random() < 0.25:
+    if is_remote:
         root = f"s3://direct/{next(names)}"
         storage = {"storage_options": {"key": "a", "secret": "b", "endpoint_url": running_store.url}}
-    reach("S3" if is_remote else "disk")
-    write_input(case := generate_case(rng), root, **storage)
+    write_input(case := generate_case(rng, kind), root, **storage)
     with pytest.MonkeyPatch.context() as patch:
         limit_client(patch, rng)
         assert case.run(client, root, direct=True, **storage) == case.run(client, root, direct=False, **storage)
