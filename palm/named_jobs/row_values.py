@@ -55,7 +55,7 @@ def decode_result(payload: bytes, form: StringForm, types: ColumnType = None) ->
         if form is not StringForm.TEXT or payload.startswith(b"{"):
             if types and TRAILING_ZERO.search(payload):
                 return _with_floats(_decode_decimals(payload), types)
-            return (_decode_exactly if has_long_number(payload) else msgspec.json.decode)(payload)
+            return (decode_exactly if has_long_number(payload) else msgspec.json.decode)(payload)
     except (ValueError, RecursionError):
         pass
     try:
@@ -252,7 +252,7 @@ def _float_or_decimal(text: str) -> float | Decimal:
     return number if repr(number) == text or fits_float(Decimal(text)) else Decimal(text)
 
 
-_decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
+decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
 
 
 def _parse_double(number: Decimal) -> float | Decimal:
@@ -294,7 +294,7 @@ _PARSERS: dict[tuple[str, type], Callable[[Any], Any]] = {
     ("date32", str): _iso_parser(date, r"\d{4}-\d\d-"),
     ("time64", str): _iso_parser(time, r"\d\d:"),
     ("timestamp", str): _iso_parser(datetime, r"\d{4}-\d\d-\d\d."),
-    ("json[text]", str): _decode_exactly,
+    ("json[text]", str): decode_exactly,
     ("duration", str): _parse_duration,
     ("uuid", str): lambda text: UUID(text) if len(text) == 36 else text,
 }

@@ -142,3 +142,9 @@ def test_long_merge_reports_its_progress_in_the_log_and_the_journal(sim, simulat
     assert [text.rpartition(": ")[2] for text in caplog.messages if "merging" in text] == ["0%", "50%", "done"]
     assert stored == ["", f"merging {path}: 0%", f"merging {path}: 50%"]
     assert simulated.named_jobs.info("job").merging == ""
+
+
+def test_number_that_is_too_large_for_a_float_does_not_stop_a_parquet_file():
+    parts, file = [lambda: io.BytesIO(b'{"x":1.5}\n{"x":1e400}\n')], io.BytesIO()
+    write_parquet(file, choose_schema(writers.typed_batches(parts, None)), writers.typed_batches(parts, None))
+    assert pyarrow.parquet.read_table(file).to_pydict() == {"x": ["1.5", "1E+400"]}

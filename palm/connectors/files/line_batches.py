@@ -8,7 +8,7 @@ from typing import Any, BinaryIO, Callable, ContextManager, Iterator, Sequence
 import msgspec
 
 from palm.connectors.files.csv_writer import Rows
-from palm.named_jobs.row_values import decode_result
+from palm.named_jobs.row_values import decode_exactly, decode_result
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
 
@@ -31,7 +31,8 @@ def decode_typed_rows(lines: bytes, types: ColumnType) -> Any:
         rows = msgspec.json.decode(array)
         if msgspec.json.encode(rows) == array:  # so no digit is lost
             return rows
-    return decode_result(array, StringForm.OTHER, [types])
+    rows = decode_result(array, StringForm.OTHER, [types])
+    return rows if isinstance(rows, list) else decode_exactly(array)  # a number such as 1e400 has no float
 
 
 def batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
