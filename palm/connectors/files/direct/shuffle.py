@@ -185,7 +185,7 @@ class Shuffle(MapFolding):
         """Read adjacent partitions of a table. They may be pickled, so nothing is decoded that has been changed."""
         location, name, start = self._sink.location, slices[0].name, slices[0].start
         path = f"{location.root}{self._sink.target.scratch}/{name.rpartition('/')[2]}"
-        data = location.fs.cat_file(path, start, slices[-1].stop) if start < slices[-1].stop else b""
+        data = location.fs.cat_file(path, start=start, end=slices[-1].stop) if start < slices[-1].stop else b""
         parts = [data[one.start - start : one.stop - start] for one in slices]
         if [one.digest for one in slices] != list(map(_digest, parts)):
             raise ConnectorError(
