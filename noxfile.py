@@ -230,7 +230,7 @@ def commands_with_new_seeds(first_seed: int) -> Iterator[Sequence[str]]:
         seed = rng.randrange(1 << 30)
         model = (*PYTEST, "--quiet", f"--hypothesis-seed={seed}", "-m", "not long or representative")
         simulate = ("palm", "simulate", "--keep-going", "--seeds", f"{seed}..{seed + SEEDS_PER_SCENARIO - 1}")
-        commands = [(*model, file) for file in files_matching(IS_MODEL)]
+        commands: list[Sequence[str]] = [(*model, file) for file in files_matching(IS_MODEL)]
         commands += [(*simulate, *map(str, sorted(folder.glob("*.yaml")))) for folder in sorted(folders)]
         yield from rng.sample(commands, len(commands))
 
