@@ -86,6 +86,10 @@ class JobTypes:
         self._marked_names: set[bytes] = set()
         self._replaced_names: set[bytes] = set()
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        JobTypes.__init__(self)  # sets the attributes that a source or sink pickled by an earlier release lacks
+        vars(self).update(state)
+
     def add_source(self, columns: ColumnType) -> None:
         """Report the column types of rows that the source is about to return."""
         self.source = common_type(self.source, columns)
