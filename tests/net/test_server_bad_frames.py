@@ -115,7 +115,7 @@ bodies = st.one_of(
 )
 
 
-@settings(max_examples=scaled(1500), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scaled(1500), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(body=bodies, cut=st.integers(0, 400), flip=st.integers(0, 4000), kind=st.sampled_from(["random", "cut", "flip"]))
 def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
     running: RunningServer, attacker: zmq.Socket[bytes], body: bytes, cut: int, flip: int, kind: str

@@ -1,7 +1,7 @@
 """A pytest plugin with the Hypothesis settings of all tests, including those that run in a pytest of their own.
 
-There is no deadline, because the machine may be busy. Every run generates the same examples, so that a failure points
-to the change under test. `--hypothesis-seed N` generates other examples, and `nox -s seeds` passes a new seed.
+Nothing fails for being slow, because the machine may be busy. Every run generates the same examples, so that a failure
+points to the change under test. `--hypothesis-seed N` generates other examples, and `nox -s seeds` passes a new seed.
 A test would ignore that seed if it set `derandomize` itself. `--hypothesis-profile first` stops at the first failing
 example without shrinking it.
 """
@@ -11,11 +11,11 @@ from __future__ import annotations
 import sys
 
 import pytest
-from hypothesis import Phase, settings
+from hypothesis import HealthCheck, Phase, settings
 
 from tests.support import examples
 
-settings.register_profile("palm", deadline=None, derandomize=True)
+settings.register_profile("palm", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
 settings.load_profile("palm")
 
