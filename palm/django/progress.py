@@ -2,6 +2,9 @@
 
 A value that is set in an `atomic` block describes work that may yet be rolled back. It is shown at once, but becomes
 the task's checkpoint only through `on_commit`, so Django drops it together with that work.
+
+Two undocumented attributes of a connection save callbacks, and let the task read a value before its commit. Without
+them, each value gets a callback of its own, and the task reads the last committed one.
 """
 
 from __future__ import annotations
@@ -46,8 +49,8 @@ def set_progress(value: Any) -> None:
     encoded = message._show_progress(value)
     if encoded is None:
         return
-    latest = _latest_uncommitted(blocks)
-    if latest is not None and latest.shares_fate_with(blocks):
+    latest = _last_callback(blocks[0])
+    if isinstance(latest, _Uncommitted) and latest.shares_fate_with(blocks):
         latest.encoded = encoded  # so that a loop does not add a callback for each row
     else:
         _Uncommitted(message, encoded, blocks).register()
@@ -91,8 +94,8 @@ class _Uncommitted:
 
     def shares_fate_with(self, blocks: list[Any]) -> bool:
         """Whether a value that is set now would be committed or rolled back together with this one."""
-        is_pending_on_all = all(_latest_uncommitted([connection]) is self for connection in blocks)
-        return is_pending_on_all and _savepoints_of(blocks) == self._savepoints
+        is_last_on_all = all(_last_callback(connection) is self for connection in blocks)
+        return is_last_on_all and _savepoints_of(blocks) == self._savepoints
 
     def __call__(self) -> None:
         self._uncommitted -= 1
@@ -105,14 +108,27 @@ def _open_blocks() -> list[Any]:
     return [connection for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
 
 
-def _savepoints_of(blocks: list[Any]) -> dict[Any, list[str | None]]:
-    return {connection: list(connection.savepoint_ids) for connection in blocks}
+def _savepoints_of(blocks: list[Any]) -> dict[Any, list[object]]:
+    """Return each connection's open savepoints. Unknown ones are unequal to all others."""
+    return {connection: list(getattr(connection, "savepoint_ids", [object()])) for connection in blocks}
+
+
+def _callbacks(connection: Any) -> Iterator[object]:
+    """Yield the callbacks that are waiting for a commit, newest first. A rollback removes those that it affects."""
+    for entry in reversed(getattr(connection, "run_on_commit", ())):
+        match entry:
+            case (_, callback, *_):
+                yield callback
+
+
+def _last_callback(connection: Any) -> object:
+    return next(_callbacks(connection), None)
 
 
 def _latest_uncommitted(blocks: list[Any]) -> _Uncommitted | None:
-    """Return the last value that is waiting for a commit. A rollback removes its callback from Django's list."""
+    """Return the last value that is waiting for a commit."""
     for connection in blocks:
-        for _, callback, _ in reversed(connection.run_on_commit):
+        for callback in _callbacks(connection):
             if isinstance(callback, _Uncommitted):
                 return callback
     return None

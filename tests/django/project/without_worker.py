@@ -5,7 +5,9 @@ import json
 import random
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import product
+from types import SimpleNamespace
 from uuid import uuid4
 
 import jobs
@@ -22,7 +24,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 import palm.django
-from palm.django import statements
+from palm.django import progress, statements
 from palm.django.backend import palm_backends, queues_of, schedule_of
 from palm.django.connections import journal_url
 from palm.django.listing import STATE_OF, read_page
@@ -340,6 +342,45 @@ def test_list_shows_arguments_progress_due_times_workers_and_schedules(admin_cli
 
 def test_progress_does_nothing_outside_a_task():
     assert palm.django.set_progress(object()) is None and palm.django.get_progress() is None
+
+
+@pytest.fixture
+def message(monkeypatch):
+    """Stands in for a running task's message, whose checkpoint is `progress`."""
+    running = SimpleNamespace(progress=None, _show_progress=lambda value: json.dumps(value).encode())
+    running.set_progress = partial(setattr, running, "progress")
+    monkeypatch.setattr(progress, "CURRENT", SimpleNamespace(get=lambda: running))
+    monkeypatch.setattr(progress, "current", lambda: running)
+    return running
+
+
+def test_progress_does_not_search_the_projects_own_callbacks(message, monkeypatch):
+    class CountingList(list):
+        reads = 0
+
+        def __reversed__(self):
+            for entry in super().__reversed__():
+                self.reads += 1
+                yield entry
+
+    monkeypatch.setattr(connection, "run_on_commit", CountingList())
+    for row in range(200):
+        connection.on_commit(int)
+        palm.django.set_progress(row)
+        assert palm.django.get_progress() == row
+    assert connection.run_on_commit.reads < 1_000 and message.progress is None
+
+
+def test_checkpoint_needs_only_the_documented_interface_of_a_connection(message, monkeypatch):
+    callbacks = []
+    block = type("Connection", (), {"on_commit": callbacks.append})()
+    monkeypatch.setattr(progress, "_open_blocks", lambda: [block])
+    for row in range(3):
+        palm.django.set_progress(row)
+    assert palm.django.get_progress() is None
+    for callback in callbacks[:2]:  # the last was rolled back
+        callback()
+    assert palm.django.get_progress() == 1
 
 
 def test_view_reads_and_cancels_only_the_projects_tasks(settings):
