@@ -24,6 +24,9 @@ REGISTRY_WAIT_S = 1.0
 REFRESH_S = 1.0
 """How long a listing of the instances is reused."""
 
+OUTAGE_RETRY_S = 10.0
+"""For how long requests for existing tasks do not list the instances, after a listing has failed."""
+
 _NO_ANSWER = (TimeoutError, RegistryTimeout, RegistryUnavailable)
 
 
@@ -35,6 +38,8 @@ class TaskAccess:
         self._instances: dict[str, list[Instance]] = {}
         """The instances that each server had when it was last seen, so that tasks are accepted while it is down."""
         self._listed_at = 0.0
+        self._connect_wait_s = REGISTRY_WAIT_S
+        self._retry_at = 0.0
 
     async def require(self, route: Sequence[Stage]) -> None:
         """Raise Forbidden if a call along this route would be forbidden, or another PalmError if that is unknown."""
@@ -60,14 +65,19 @@ class TaskAccess:
         """Raise Forbidden if a call along this route is known to be forbidden. An existing task must stay readable
         while its server or the registry is down.
         """
-        name = None
-        with suppress(PalmError, TimeoutError):
-            async with asyncio.timeout(REGISTRY_WAIT_S):
+        try:
+            async with asyncio.timeout(self._connect_wait_s):
                 name = _restricted_name(await self._client.connect())
-                if name is not None and not self._is_up_to_date(route):
-                    await self._refresh()
+        except (PalmError, TimeoutError):
+            self._connect_wait_s = 0  # later requests still begin to connect, but do not wait for it
+            return
         if name is None:
             return
+        if not self._is_up_to_date(route) and time.monotonic() >= self._retry_at:
+            try:
+                await asyncio.wait_for(self._refresh(), REGISTRY_WAIT_S)
+            except (PalmError, TimeoutError):
+                self._retry_at = time.monotonic() + OUTAGE_RETRY_S
         for stage in route:
             restrictions = []
             with suppress(NoSuchServer, NoSuchFunction, Forbidden):  # they are unknown
