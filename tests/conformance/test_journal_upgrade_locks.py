@@ -16,7 +16,7 @@ from palm.journal.urls import open_journal
 from palm.ports.journal import journal_timeout
 from tests.released.test_together import released, releases_from
 from tests.support.cluster import wait_until
-from tests.tasks.test_real_claims import Site, site
+from tests.tasks.test_real_claims import WORKLOAD, Site, site
 
 __all__ = ["released", "site"]  # fixtures
 
@@ -73,6 +73,18 @@ def test_client_with_a_timeout_is_told_what_is_in_the_way(old_url: str) -> None:
         with pytest.raises(JournalError, match=r"waiting for the transactions of process \d+ \(pg_dump\)") as caught:
             open_once(old_url, 2)
     assert caught.value.reason == "unavailable"
+
+
+def test_worker_that_waits_for_a_migration_stops_on_request(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(schema, "ADDITIONS", schema.ADDITIONS[: schema.ADDITIONS.index(schema.TASK_RATES) + 1])
+        open_once(site.url)
+    with psycopg.connect(site.url, application_name="pg_dump") as backup:
+        backup.execute("LOCK TABLE palm_tasks IN ACCESS SHARE MODE")
+        worker = site.real.start("run", WORKLOAD, "--name", "front", "--journal", site.url)
+        worker.wait_for("pg_dump")
+        worker.interrupt()
+        assert worker.wait() == 0 and "stopped while it was waiting for the journal" in worker.output
 
 
 @pytest.mark.parametrize("order", list(permutations(TABLES, 2)), ids="-".join)
