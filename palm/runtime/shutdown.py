@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Callable, Coroutine
 
-from palm.core.event import Deposed, DrainRequested
+from palm.core.event import Deposed, DrainRequested, FunctionsUnavailable
 from palm.core.message import Instance
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
@@ -123,9 +123,13 @@ class Shutdown:
     async def _hand_over(self) -> None:
         """Give up the leadership, unless running functions would then lose the store."""
         host, term = self._host, self._election.leader.term
-        is_registry_slow = self._request_time_left_ns <= 0
-        siblings = None if is_registry_slow else await self._handover.siblings()
+        # An idle instance does not wait again for a registry that has already been slow.
+        is_hurried = self.is_drained and self._request_time_left_ns <= 0
+        siblings = None if is_hurried else await self._handover.siblings()
         if siblings is not None and self._is_store_needed_here(siblings):
+            if isinstance(self._node, ButterflyNode):
+                # It would otherwise run all remaining parts of its scattered messages itself.
+                self._driver.post_now(FunctionsUnavailable(frozenset(), "its shutdown"))
             await host.sleep(SIBLING_POLL_INTERVAL_NS)
             return
         await self.run_request(self._resign())

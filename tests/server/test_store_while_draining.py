@@ -89,3 +89,47 @@ def test_stopping_all_instances_lets_every_function_finish(seed: int) -> None:
         assert len(started) > running or not any(instance.is_up for instance in instances), "the stop is slow"
         if sim.count("elected", who="bank") > 1:
             reach("a leader is elected while instances stop")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_leader_that_keeps_the_store_does_not_run_the_remaining_parts(count: int) -> None:
+    started, credited = list[bytes](), list[bytes]()
+
+    class Payroll(palm.ScatterGatherServer):
+        def scatter(self, payload: bytes) -> list[bytes]:
+            return [b"%d" % number for number in range(100)]
+
+        def pay(self, part: bytes) -> bytes:
+            started.append(part)
+            time.sleep(0.7)
+            self.store.put("credit", part)
+            credited.append(part)
+            return part
+
+        def gather(self, results: list[bytes]) -> bytes:
+            return b""
+
+    with simulate(Payroll, name="payroll", instances=count, seed=1) as sim:
+        sim.let_servers_start()
+        results = sim.client().map([b""], "payroll.pay")
+        sim.run(1)
+        instances = [sim.instance(f"payroll[{index}]") for index in range(count)]
+        for instance in instances:
+            sim.drain(instance.name)
+        sim.run(3)
+        assert not any(instance.is_up for instance in instances)
+        assert sorted(credited) == sorted(started) != []
+        results.close()
+
+
+def test_short_registry_outage_at_the_start_of_a_drain_does_not_end_the_store() -> None:
+    DEBITS.clear()
+    with simulate(Accounts, name="accounts", instances=1, seed=1) as sim:
+        sim.let_servers_start()
+        results = sim.client().map([True], "accounts.transfer")
+        sim.run(0.3)
+        sim.registry_down(1.2)
+        sim.drain("accounts[0]")
+        sim.run(5)
+        assert DEBITS == [True]
+        results.close()
