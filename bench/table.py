@@ -48,6 +48,7 @@ ROWS = {
     "word_count_keys": Row("word_count_keys", "Ten million words, a million of them distinct"),
     "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
     "keyed_million": Row("keyed_million", "The same with a million keys"),
+    "sessions": Row("sessions", "Sessions of clicks, file to file"),
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
     "file_convert": Row("file_convert", "Two million CSV rows to Parquet", True),
     "file_convert_direct": Row("file_convert", "The same with `direct=True`", True),

@@ -66,6 +66,7 @@ from palm.server.servers import ScatterGatherServer as ScatterGatherServer
 from palm.server.servers import SinkServer as SinkServer
 from palm.server.servers import SourceServer as SourceServer
 from palm.server.stream_servers import KeyedServer as KeyedServer
+from palm.server.stream_servers import TimedServer as TimedServer
 from palm.server.stream_servers import WindowedServer as WindowedServer
 from palm.tasks.handles import AsyncTask as AsyncTask
 from palm.tasks.handles import Task as Task

@@ -29,7 +29,7 @@ TOPICS = {
     "Background tasks": "Task AsyncTask TaskInfo TaskTry Schedule",
     "Named jobs": "Run NamedJobs",
     "Sources and sinks": "Files Query Table Kafka Connector Record RecordBatch Unreadable",
-    "Streams": "KeyedServer StreamState WindowedServer Window WindowResult FailedEvent",
+    "Streams": "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent",
     "Key-value stores": "Store AsyncStore",
     "Exceptions": "PalmError",
     "Testing in the simulator": "Simulation simulate Harness Link Rollout explore WeakTestWarning",

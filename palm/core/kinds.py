@@ -9,12 +9,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
+from math import inf
 from typing import Any, Literal, NamedTuple
 
 from palm.core.delivery.joins import JOINS, Join
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.text.names import check_name
-from palm.core.windows import Window
+from palm.core.windows import US_PER_S, Window
 from palm.errors import BadRequest
 
 Partial = Literal["fail", "skip", "show"]
@@ -37,6 +38,16 @@ class ScatterPolicy:
     """
 
 
+class Timers(NamedTuple):
+    """The hooks and settings of a `TimedServer`. `late_us` is larger than any time if `late` is infinite."""
+
+    due: Callable[[Any], object]
+    on_due: Callable[[Any], object]
+    late_us: int
+    idle_s: float | None
+    ahead_s: float | None
+
+
 class Traits(NamedTuple):
     """The validated attributes of a server class."""
 
@@ -56,7 +67,8 @@ class Traits(NamedTuple):
     """The size limit for each result."""
     window: Window | None = None
     time: Callable[[Any], object] | None = None
-    """The user's function that returns an event's time. The event-time function is set only for a `WindowedServer`."""
+    """The user's function that returns an event's time. Only a `WindowedServer` or `TimedServer` has one."""
+    timers: Timers | None = None
 
 
 # -- the attributes of server classes ----------------------------------------------------------------------------------
@@ -108,6 +120,19 @@ def _windowed(kind: Kind, server: object) -> Traits:
             f"class {type(server).__name__} has window = {window!r:.80}; set it as in window = palm.Window(60)"
         )
     return Traits(kind, key=_optional_hook(server, "key"), window=window, time=_required_hook(server, "time"))
+
+
+def _timed(kind: Kind, server: Any) -> Traits:
+    name, time = type(server).__name__, _optional_hook(server, "time")
+    try:  # the settings are those of a window
+        Window(1, late=0 if server.late == inf else server.late, idle=server.idle, ahead=server.ahead)
+    except BadRequest as error:
+        raise BadRequest(str(error).replace("Window", f"class {name}", 1)) from None
+    if time is None and (server.late or server.idle):
+        raise BadRequest(f"class {name} sets late or idle, which apply to event times: add def time(self, event)")
+    late_us = 2**64 - 1 if server.late == inf else round(server.late * US_PER_S)
+    timers = Timers(_optional_hook(server, "due") or server.due, server.on_due, late_us, server.idle, server.ahead)
+    return Traits(kind, key=_required_hook(server, "key"), time=time, timers=timers)
 
 
 def _optional_hook(server: object, name: str) -> Callable[[Any], object] | None:
@@ -206,8 +231,12 @@ class Kind:
 
     @property
     def published_name(self) -> str:
-        """The name in the registry. To its callers, and so to older releases, a map-reduce is an ordinary reduction."""
-        return "ReduceServer" if self.maps else self.name
+        """The name in the registry. To its callers, and so to older releases, a map-reduce is an ordinary reduction.
+
+        Older releases would fail every message for a stateful kind that they do not know. A `KeyedServer` they first
+        ask for its description, which a `TimedServer` refuses them.
+        """
+        return {"MapReduceServer": "ReduceServer", "TimedServer": "KeyedServer"}.get(self.name, self.name)
 
 
 KINDS = {
@@ -230,6 +259,7 @@ KINDS = {
         Kind("SinkServer", is_sink=True, read=_sink),
         Kind("KeyedServer", stateful=True, hooks=("key",), read=_keyed),
         Kind("WindowedServer", stateful=True, hooks=("key", "time"), read=_windowed),
+        Kind("TimedServer", stateful=True, hooks=("key", "time", "due", "on_due"), read=_timed),
     )
 }
 

@@ -21,7 +21,8 @@ from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.job_types import DIRECT_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
-from palm.named_jobs.streams.reading import StreamState
+from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState
+from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
 
@@ -46,7 +47,8 @@ _COLUMNS = (
     f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {MERGE_STAGE} LIMIT 1), "
     f"({_DIRECT_RECORD} = {DIRECT_SHARE}), "
     "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
-    f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS}, "
+    f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS} + "
+    f"(SELECT count(*) FROM palm_stream_failures WHERE job = palm_jobs.id AND is_queued = 0 AND {RETRIABLE_STEPS}), "
     "sent, delivered, failed, expired, dead_lettered"
 )
 
@@ -72,7 +74,8 @@ class JobInfo:
         ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
         merging: How far a running job is with merging its output files, as in `"merging /out/a.csv: 40%"`, or `""`.
         failed_results: The number of a reduction's keys that have failed, and of the results of reductions and windows
-            that a sink has rejected. The ledger does not count them, because they belong to no single message.
+            that a sink has rejected, and of the failures at a `TimedServer` or after it. The ledger does not count
+            them, because they belong to no single message.
         share_done: For a direct job, the share of its input that is done, from 0 to 1. None for any other job.
     """
 
@@ -220,6 +223,8 @@ class NamedJobs:
                     "delete the job and its output, and run it again"
                 )
             results = queue_rejected_results(tx, job.id)
+            update = "UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_queued = 0 AND is_late <= ?"
+            results += len(tx.execute(f"{update} AND {RETRIABLE_STEPS} RETURNING 1", [job.id, int(late)]))
             if late:
                 tx.execute("UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_late = 1", [job.id])
             if counts or results:
@@ -314,6 +319,22 @@ class NamedJobs:
                 if is_error or not (only_failures or id in rejected_ids)
             ]
         yield [Outcome(None, result, [], error, id) for id, result, error in rejected if error is not None]
+        yield from self._failed_step_pages(job)
+
+    def _failed_step_pages(self, job: JobInfo) -> Iterator[Sequence[Outcome]]:
+        """Yield the failures without a message at a timed stage or after it."""
+        number = 0
+        while True:
+            with self._transaction(read_only=True) as tx:
+                rows = tx.execute(
+                    "SELECT number, id, payload, error FROM palm_stream_failures WHERE job = ? AND number > ? "
+                    f"AND is_queued = 0 AND {RETRIABLE_STEPS} ORDER BY number LIMIT {PAGE_ROWS}",
+                    [job.id, number],
+                )
+            if not rows:
+                return
+            number = rows[-1][0]
+            yield [Outcome(None, payload, [], unpack_error(error), id) for _, id, payload, error in rows]
 
     def _get(self, tx: Transaction, name: str) -> JobInfo:
         job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None

@@ -31,6 +31,7 @@ from palm.named_jobs.sender import SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext, SplitSource
 from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
+from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.ports.journal import Transaction, confirmed_reads
 
@@ -332,7 +333,8 @@ def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
         raise takeover_error(tx, claim.job)
     if tx.execute(
         "SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' "
+        f"UNION ALL SELECT 1 FROM palm_stream_failures WHERE job = ? AND is_queued = 1 AND {RETRIABLE_STEPS} "
         "UNION ALL SELECT 1 FROM palm_rejected_results WHERE job = ? AND is_queued = 1 LIMIT 1",
-        [key, key],
+        [key, key, key],
     ):
         tx.execute("UPDATE palm_jobs SET state = 'stopped' WHERE id = ?", [key])

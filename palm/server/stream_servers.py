@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from palm.core.windows import Window
+from palm.core.windows import YEAR_S, Window
+from palm.errors import BadRequest
+from palm.runtime.user_code.timed_steps import CLOCK
 from palm.server.servers import RegisteredServer
 
 
@@ -46,6 +48,92 @@ class KeyedServer(RegisteredServer):
             JSON.
         """
         return None
+
+
+class TimedServer(KeyedServer):
+    """A `KeyedServer` that gets each key's events in the order of their times, and has one timer for each key.
+
+    An event waits until the watermark has passed it. After each call, `due` computes the key's timer from its state.
+    When the watermark reaches that time, or the source is finished, `on_due` is called.
+
+    Attributes:
+        late: How many seconds an event may be older than the newest one. `math.inf` sorts a finite source.
+        idle: After this many seconds without an event, the watermark moves to the newest event and follows the clock.
+        ahead: As for `Window`.
+
+    Example:
+        class Visits(TimedServer):
+            late = 5
+
+            def key(self, click: Click) -> str:
+                return click.user
+
+            def time(self, click: Click) -> float:
+                return click.at
+
+            def add(self, visit: Visit | None, click: Click) -> tuple[Visit, None]:
+                return Visit(click.user, self.now, visit.clicks + 1 if visit else 1), None
+
+            def due(self, visit: Visit) -> float:
+                return visit.last + 1800
+
+            def on_due(self, visit: Visit) -> tuple[None, Visit]:
+                return None, visit
+    """
+
+    kind = "TimedServer"
+    late: float = 0
+    idle: float | None = None
+    ahead: float | None = YEAR_S
+
+    @property
+    def now(self) -> float:
+        """The time of the current event or timer, in seconds."""
+        return _clock()[0]
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the current timer is later than the last event, and fires only because the source is finished."""
+        return _clock()[1]
+
+    def time(self, event: Any) -> Any:
+        """Return the time at which an event happened. By default it is the time at which the journal stored the event.
+
+        Args:
+            event: The event.
+
+        Returns:
+            Seconds, such as a Unix time, or a `datetime`. A `datetime` without a time zone is taken as UTC.
+        """
+        return None
+
+    def due(self, state: Any) -> Any:
+        """Return the time at which `on_due` is to be called. It must depend only on the state.
+
+        Args:
+            state: The key's state, which is never None.
+
+        Returns:
+            A time as for `time`, or None for no timer, which is the default.
+        """
+        return None
+
+    def on_due(self, state: Any) -> Any:
+        """Handle a key's timer, with the options of the route's function. By default the state is deleted.
+
+        Args:
+            state: The key's state.
+
+        Returns:
+            The new state and the result, as for an event. The new state must not be due until after `now`.
+        """
+        return None, None
+
+
+def _clock() -> tuple[float, bool]:
+    if (clock := CLOCK.get(None)) is None:
+        raise BadRequest("self.now and self.is_ending exist only while a named job runs an event or a timer")
+    return clock
 
 
 class WindowedServer(RegisteredServer):

@@ -37,6 +37,53 @@ class FailedTry(msgspec.Struct, gc=False):
     """The delay that the function asked for, if any."""
 
 
+NO_TIMER = 2**63 - 1
+"""The due time of a key that has no timer."""
+
+NEEDS_NAMED_JOB = "keeps its state in a journal, so it needs a named job: use client.run(name, source, route)"
+"""The error with which every release answers a payload that is not a request it knows."""
+
+
+class KeyState(msgspec.Struct, array_like=True, gc=False):
+    """A key of a `TimedServer`, with its state and its timer."""
+
+    key: bytes
+    state: bytes | None = None
+    due_us: int = NO_TIMER
+    ending_count: int = 0
+    """How often the timer has fired after the source's last event."""
+
+
+class Advance(msgspec.Struct, gc=False):
+    """The part of an "advance" request that is about time. An event whose id is empty only fires timers."""
+
+    times_us: list[int]
+    keys: list[KeyState]
+    """The keys to which the request's `slots` refer."""
+    timer_prefix: str
+    ending_after_us: int
+    """The time of the newest event if the source is finished, and otherwise `NO_TIMER`."""
+    is_event_applied: bool
+    """Whether an earlier request has applied the first event, so that only the timer after it is left."""
+    max_steps: int | None
+    """None asks for a single step, whose error is that of the whole request."""
+
+
+class Output(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """The results of the event at `index` of a request, or of a timer that has fired before or after it."""
+
+    index: int
+    results: bytes | tuple[bytes, ...]
+    timer_id: str = ""
+    timer_us: int = 0
+    is_immediate: bool = False
+
+
+def timer_id(prefix: str, key: KeyState, event_id: str) -> str:
+    """Return the id of a key's timer. `event_id` is that of the event that has made it due at once, if any."""
+    return f"{prefix}{key.due_us}.{key.key.decode()}{event_id and '.'}{event_id}"
+
+
 class Request(msgspec.Struct, gc=False):
     """A request to a keyed or windowed stream server. The request asks the server to describe itself, to find the keys
     and timestamps of events, or to update the state of each key with that key's events.
@@ -45,9 +92,11 @@ class Request(msgspec.Struct, gc=False):
     with the indexes for the first event followed by those for the second event, and so on. An event updates one state
     on a keyed server, and one state per open window on a windowed server, for which `slot_counts` gives their number.
     A state that does not exist yet is sent as None.
+
+    A `TimedServer` gets "advance" instead, because releases up to 0.6.0 refuse an operation that they do not know.
     """
 
-    operation: Literal["describe", "classify", "apply"]
+    operation: Literal["describe", "classify", "apply", "advance"]
     ids: Sequence[str] = []
     events: Sequence[bytes] = []
     slot_counts: list[int] = []
@@ -72,6 +121,9 @@ class Request(msgspec.Struct, gc=False):
     """The time after which the server should leave the remaining events for the next request, if that is sooner than
     its own limit. Releases up to 0.5.0 ignore it.
     """
+    accepts_timers: bool = False
+    """Whether the client can run a `TimedServer`, which refuses to describe itself to any other."""
+    advance: Advance | None = None
 
     def id_of(self, index: int) -> str:
         return self.ids[index] if self.ids else f"{self.id_prefix}{self.sequences[index]}"
@@ -98,6 +150,8 @@ class Description(msgspec.Struct):
     """The `ahead` of the window. It is not in `WindowSpec`, which is encoded as an array of a fixed length."""
     applies_singly: bool = False
     """Whether a request must have only one event, because the function has a timeout or a rate limit."""
+    timers: tuple[int, float | None, bool] | None = None
+    """For a `TimedServer`, `late` in microseconds, `idle`, and whether it has a `time` method."""
 
 
 class Reply(msgspec.Struct, gc=False):
@@ -120,6 +174,14 @@ class Reply(msgspec.Struct, gc=False):
     next_raises: bool = False
     failed_try: FailedTry | None = None
     """None if the server runs release 0.4.0 or earlier, which calls the function again."""
+    key_states: list[KeyState] = []
+    """This field and the following ones answer "advance"."""
+    outputs: list[Output] = []
+    is_event_applied: bool = False
+    """Whether the first event that the answer does not cover has been applied, but not the timer after it."""
+    step_count: int = 0
+    size_bytes: int = 0
+    last_timer_us: int = -(2**63)
 
 
 encode = msgspec.msgpack.encode

@@ -43,7 +43,7 @@ BUGS = (
     ),
     Planted(
         "watermark-lost-at-a-restart",
-        "named_jobs.streams.stages:WindowedStage._load_watermarks",
+        "named_jobs.streams.stages:WatermarkedStage._load_watermarks",
         prepend("return"),
         "a restarted stream forgets its watermark, and opens closed windows again",
         {"durable/stream": "program"},

@@ -13,10 +13,10 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
-from palm.named_jobs.records import unpack_error
+from palm.named_jobs.records import unpack, unpack_error
 from palm.named_jobs.streams.set_aside import IS_POSTPONED
 from palm.named_jobs.streams.stages import NO_WINDOW
-from palm.named_jobs.streams.tables import BEFORE_ALL, StateKey, StateTable
+from palm.named_jobs.streams.tables import BEFORE_ALL, TIMED_STATE, TIMERS, StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.payloads.codecs import BadPayload, codec_of
 from palm.payloads.json_codec import encode_json
@@ -32,10 +32,10 @@ class FailedEvent:
     Attributes:
         id: The event's id.
         sequence: The index of the source message that produced the event, or None if the event is the result of a
-            window.
+            window, or has waited in a `TimedServer` or come from one.
         stage: The stage that received the event. If the event failed in a series of consecutive stateless stages,
             `stage` is the first stage of the series.
-        payload: The event as that stage received it.
+        payload: The event as that stage received it. For a timer, it is the key as JSON.
         error: The reason for the failure. For a late event, the error is a `LateEvent`.
     """
 
@@ -88,11 +88,13 @@ class StreamState:
         Raises:
             palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
         """
-        state_key = (0, encode_json(key))
+        state_keys = [(end, encode_json(key)) for end in (0, TIMED_STATE)]
         with self._transaction(read_only=True) as tx:
             table = self._table(tx, stage)
-            state = None if table is None else table.load(tx, [state_key]).get(state_key)
-        return None if state is None else _decode_state(state, returns)
+            stored = {} if table is None else table.load(tx, state_keys)
+        return next(
+            (_decode_state(end, state, returns) for (end, _), state in stored.items() if state is not None), None
+        )
 
     def states(self, *, returns: Any = None, stage: str | int | None = None) -> Iterator[tuple[Any, Any]]:
         """Read the states of all keys, in constant memory.
@@ -112,10 +114,11 @@ class StreamState:
         while True:
             with self._transaction(read_only=True) as tx:
                 table = self._table(tx, stage)
-                rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after)
+                rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after, until=TIMED_STATE)
             if not rows:
                 return
-            yield from ((_hashable(msgspec.json.decode(key)), _decode_state(state, returns)) for _, key, state in rows)
+            for end, key, state in rows:
+                yield _hashable(msgspec.json.decode(key)), _decode_state(end, state, returns)
             after = rows[-1][:2]
 
     @property
@@ -128,7 +131,7 @@ class StreamState:
         return int(count)
 
     def watermark(self, *, stage: str | int | None = None) -> float | None:
-        """Read the event time up to which windows have closed.
+        """Read the event time up to which windows have closed, or timers have fired.
 
         Args:
             stage: The windowed stage, as for `state`. Needed only if there are several windowed stages.
@@ -199,7 +202,8 @@ class StreamState:
         names = list(map(str, self._route))
         if stage is not None and stage not in (*names, *range(len(names))):
             raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")
-        query = f"SELECT stage FROM palm_stream_stages WHERE job = ? AND shape {'=' if kind == 'keyed' else '<>'} ?"
+        condition = f"shape IN (?, '{TIMERS}')" if kind == "keyed" else "shape <> ?"
+        query = f"SELECT stage FROM palm_stream_stages WHERE job = ? AND {condition}"
         rows = tx.execute(query, [self._job, NO_WINDOW])
         indexes = sorted(index for (index,) in rows if stage in (None, index, names[index]))
         if len(indexes) > 1:
@@ -208,7 +212,9 @@ class StreamState:
         return indexes[0] if indexes else None
 
 
-def _decode_state(state: bytes, returns: Any) -> Any:
+def _decode_state(window_end: int, state: bytes, returns: Any) -> Any:
+    if window_end == TIMED_STATE:
+        state = unpack(state)[0]
     codec = codec_of(returns)
     try:
         return state if codec is None else codec.decode(state)

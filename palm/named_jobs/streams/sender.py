@@ -28,13 +28,14 @@ from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
-from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in
-from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage
+from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
+from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
+from palm.named_jobs.streams.timed import TimedStage
 from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
-Stage = StatelessStages | KeyedStage | WindowedStage
+Stage = StatelessStages | KeyedStage | WindowedStage | TimedStage
 
 MIN_BATCH, MAX_BATCH = 16, 32_768
 MAX_BATCH_BYTES = 32 << 20
@@ -78,8 +79,11 @@ class StreamSender:
     def __init__(self, job: SenderContext, kinds: Sequence[Kind]) -> None:
         self._job = job
         self._stages = _stages_of(job, kinds)
-        self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
-        for stage in list(self._windows)[:-1]:
+        self._watermarked = {stage: BatchSize() for stage in self._stages if isinstance(stage, WatermarkedStage)}
+        self._windows = [stage for stage in self._stages if isinstance(stage, WindowedStage)]
+        self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
+        self._timed_from = min(self._timed, default=inf)
+        for stage in self._windows[:-1]:
             stage.feeds_windows = True
         self._size, self._retry_size = BatchSize(), BatchSize()
         self._ranked_from = 1 + max(stage.index for stage in self._stages if not isinstance(stage, StatelessStages))
@@ -103,8 +107,9 @@ class StreamSender:
                 self._take_inputs(self._size.limit, self._idle_timeout_s())
             if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
                 self._retries, self._retry_size = retries, BatchSize()
-                for stage in self._windows:
+                for stage in self._watermarked:
                     stage.apply_reset()
+                self._retry_steps()
             is_replay = bool(self._waiting) and self._waiting.sequences[0] in self._job.shared.retrying
             if self._waiting:
                 self._process_inputs(self._next_batch(is_replay), is_replay)
@@ -113,7 +118,10 @@ class StreamSender:
                 self._emit_closed_windows()
             if not (self._waiting or self._is_finished):
                 self._close_idle_windows()
-        for stage in self._windows:
+            for timed in () if self._is_finished else self._timed.values():
+                timed.follow_clock(self._has_backlog())
+                self._release(timed)
+        for stage in self._watermarked:
             stage.close_all(is_finished=True)
             self._emit_closed_windows()
 
@@ -126,6 +134,7 @@ class StreamSender:
         can_idle = any(
             stage.has_open_windows and (stage.window.idle_s or stage.is_held_back) for stage in self._windows
         )
+        can_idle |= any(stage.follows_clock or stage.is_held_back for stage in self._timed.values())
         return IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
 
     def _take_inputs(self, count: int, timeout_s: float = 0) -> None:
@@ -153,6 +162,11 @@ class StreamSender:
         if retrying := self._job.shared.retrying:
             others = (index for index, one in enumerate(self._waiting.sequences) if (one in retrying) != is_retry)
             count = min(count, next(others, count))
+        for stage in self._timed.values():
+            if stage.uses_stored_times and not is_retry:
+                stage.catch_up(sequences := self._waiting.sequences[:count])
+                self._release(stage)
+                count = stage.batch_length(sequences, MAX_BATCH)
         return self._waiting.pop_first(count)
 
     def _classify_next_batch(self) -> None:
@@ -200,9 +214,11 @@ class StreamSender:
 
     def _emit_closed_windows(self) -> None:
         """Advance the watermarks, and send the results of closed windows through the rest of the route in batches."""
-        for stage, size in self._windows.items():
+        for stage, size in self._watermarked.items():
             stage.advance(self._passed, self._has_backlog)
-            while stage.has_closed_windows:
+            if isinstance(stage, TimedStage):
+                self._release(stage)
+            while isinstance(stage, WindowedStage) and stage.has_closed_windows:
                 if rows := stage.closed_windows(size.limit):
                     self._emit(stage, rows, size)
 
@@ -236,6 +252,32 @@ class StreamSender:
             if stage.has_open_windows:
                 pending.append(stage)
 
+    # -- timers -------------------------------------------------------------------------------------------------------
+
+    def _release(self, stage: TimedStage) -> None:
+        """Run the events and timers that the watermark has released, and commit each page with its results."""
+        size = self._watermarked[stage]
+        while stage.is_behind:
+            started_at, changes = time.monotonic(), Changes(patience_s=size.patience_s)
+            events = stage.release(size.limit, changes)
+            if changes.writes:
+                step_count = max(changes.step_count, len(events))
+                self._record((), *self._pass_through({stage.index + 1: events}, changes), {}, changes)
+                size.record(step_count, time.monotonic() - started_at, changes.size_bytes)
+
+    def _retry_steps(self) -> None:
+        """Resume the failures that have no message, because they have come out of a timed stage."""
+        while self._timed:
+            started_at, changes = time.monotonic(), Changes()
+            index, events, timer_keys = take_queued_steps(self._job, self._retry_size.limit, self._ranked_from, changes)
+            if not (count := len(events) + len(timer_keys)):
+                return
+            if index in self._timed:
+                events.counted = [0] * len(events)  # marks them as retries, which are never late
+                self._timed[index].retry_timers(timer_keys, changes)
+            self._record((), *self._pass_through({index: events}, changes), {}, changes)
+            self._retry_size.record(count, time.monotonic() - started_at, changes.size_bytes)
+
     # -- one batch ----------------------------------------------------------------------------------------------------
 
     def _pass_through(self, events_by_stage: dict[int, Events], changes: Changes) -> tuple[Events, list[SetAside]]:
@@ -251,6 +293,8 @@ class StreamSender:
                 changes.size_bytes += events.size_bytes
             else:
                 events = arriving
+        for index, failed in changes.failed:
+            set_aside += set_aside_in(failed, index)
         return self._arrive(len(self._job.route), events_by_stage, events, set_aside), set_aside
 
     def _arrive(
@@ -291,10 +335,10 @@ class StreamSender:
             shared.has_set_aside |= event.rank is not None
             if isinstance(event.error, MessageFailed):
                 event.error.sequence = event.sequence
-            if event.sequence is None:
-                emitted.append((event.id, event.error))
-            else:
+            if event.sequence is not None:
                 errors.setdefault(event.sequence, event.error)
+            elif event.stage < self._timed_from:  # a later one is reported from its row, which a retry deletes
+                emitted.append((event.id, event.error))
         endings: Sequence[Ending] = results.payloads
         ranks: dict[Any, Any]
         if errors or results.sequences != sequences:
@@ -303,9 +347,8 @@ class StreamSender:
             ranks = dict(zip(sequences, results.ranks, strict=True))
 
         def write(tx: Transaction) -> None:
-            for write_change in changes.writes:
-                write_change(tx)
-            save_set_aside(tx, self._job.id, set_aside)
+            changes.write(tx)
+            save_set_aside(tx, self._job.id, set_aside, self._timed_from)
 
         shared.flush()  # the stages rely on there being at most one uncommitted batch
         shared.set_preparing(bool(self._waiting))
@@ -355,6 +398,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
     stage is inside a branch of the route.
     """
     route, stages, start = job.route, list[Stage](), 0
+    reads_source = True
     for index, kind in enumerate(kinds):
         if kind.reduces:
             raise BadRequest(f"{route[index]} reduces a whole job, but the route is a stream: use a WindowedServer")
@@ -365,11 +409,14 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
         if start < index:
             stages.append(StatelessStages(job, start, slice_route(route, start, index)))
         description = _fetch_description(job, index)
-        if description.window is None:
-            stages.append(KeyedStage(job, index, description))
+        if description.timers is not None:
+            stages.append(timed := TimedStage(job, index, description, reads_source=reads_source))
+            reads_source &= not timed.has_time
+        elif description.window is not None:
+            stages.append(WindowedStage(job, index, description, reads_source=reads_source))
+            reads_source = False
         else:
-            is_first = not any(isinstance(stage, WindowedStage) for stage in stages)
-            stages.append(WindowedStage(job, index, description, reads_source=is_first))
+            stages.append(KeyedStage(job, index, description))
         start = index + 1
     if start < len(route):
         stages.append(StatelessStages(job, start, slice_route(route, start, len(route))))
@@ -377,7 +424,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
 
 
 def _fetch_description(job: SenderContext, index: int) -> Description:
-    request = encode_request(Request("describe"))
+    request = encode_request(Request("describe", accepts_timers=True))
     [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.shared.prefix}describe"], [request]))
     if isinstance(ending, PalmError):
         raise ending

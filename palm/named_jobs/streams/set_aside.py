@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from functools import cache, partial
+from itertools import groupby
 from typing import Any, NamedTuple, Sequence
 
 from palm.errors import LateEvent, MessageFailed, PalmError
@@ -18,13 +19,18 @@ from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_m
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import POSTPONED, POSTPONED_COUNTED, Events, where
 from palm.named_jobs.streams.stages import Changes
+from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.ports.journal import Transaction
+from palm.wire.source_record import decode_record
 
 IS_POSTPONED = 2
 """The value of the column `is_queued` for a postponed event. It is 1 for a late event that is to be replayed."""
 
 _COUNTED_WINDOWS = "_counted_windows"
 """The attribute of a failed replay's error that holds `Events.counted`. It is stored with the error."""
+
+IS_TIMER, RECORD = "_is_timer", "_record"
+"""The attributes with which the error of a timed stage marks a timer, and keeps an event's record in hexadecimal."""
 
 _RESULT_NOT_KEPT = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
 
@@ -74,8 +80,8 @@ def set_aside_in(events: Events, stage: int) -> list[SetAside]:
     return found
 
 
-def save_set_aside(tx: Transaction, job: int, events: list[SetAside]) -> None:
-    """Store the events, and the ranks that their retries will need."""
+def save_set_aside(tx: Transaction, job: int, events: list[SetAside], timed_from: float) -> None:
+    """Store the events, and the ranks that their retries will need. `timed_from` is the first timed stage."""
     if not events:
         return
     rows = []
@@ -88,7 +94,8 @@ def save_set_aside(tx: Transaction, job: int, events: list[SetAside]) -> None:
         packed_error = pack_once(event.error)
         rows.append((job, event.sequence, event.stage, int(is_late), is_queued, id, event.payload, packed_error))
         # A postponed event resumes before any newer one, so it can get a new rank. A window cannot be retried.
-        if event.rank is not None and event.sequence is not None and not event.is_postponed:
+        is_retriable = event.sequence is not None or event.stage >= timed_from
+        if event.rank is not None and is_retriable and not event.is_postponed:
             ranks[event.sequence, id] = [event.rank]
     columns = "job, sequence, stage, is_late, is_queued, id, payload, error"
     tx.executemany(f"INSERT INTO palm_stream_failures ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
@@ -147,6 +154,38 @@ def resume(
     changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", resumed_rows))
     changes.writes.append(partial(forget_rejected_messages, job.id, list(rejected)))
     return events_by_stage, errors
+
+
+def take_queued_steps(
+    job: SenderContext, limit: int, ranked_from: int, changes: Changes
+) -> tuple[int, Events, list[bytes]]:
+    """Take some failures of one stage that have no message and are queued for a retry.
+
+    Returns the stage, the events, and the keys of the timers.
+    """
+    job.shared.flush()
+    query = (
+        "SELECT number, stage, id, payload, error FROM palm_stream_failures "
+        f"WHERE job = ? AND is_queued = 1 AND {RETRIABLE_STEPS} ORDER BY stage DESC, number LIMIT ?"
+    )
+    rows = job.read(lambda tx: tx.execute(query, [job.id, limit]))
+    stage = rows[0][1] if rows else 0
+    # Timers and events change the same states, so they cannot share a commit.
+    rows = next(
+        (list(run) for _, run in groupby(rows, lambda row: (row[1], IS_TIMER in vars(unpack_error(row[4]))))), []
+    )
+    ranks = job.read(lambda tx: load_ranks(tx, job.id, [(None, row[2]) for row in rows]))
+    events, timer_keys = Events(), []
+    for _, _, id, payload, packed_error in rows:
+        if IS_TIMER in vars(error := unpack_error(packed_error)):
+            timer_keys.append(payload)
+            continue
+        record = decode_record(bytes.fromhex(vars(error).get(RECORD, "")), 0)
+        rank = ranks[None, id][:1] if stage >= ranked_from else []
+        events.add([None], [id], [payload], [record], counted=_windows_counted_in(error), ranks=rank)
+    numbers = [row[:1] for row in rows]
+    changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
+    return stage, events, timer_keys
 
 
 def _is_due(row: _StoredEvent, error: PalmError, *, is_retry: bool) -> bool:

@@ -11,25 +11,26 @@ from __future__ import annotations
 import threading
 import time
 import zlib
+from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, compress, filterfalse, takewhile
 from math import inf
 from operator import attrgetter, ne, not_
-from typing import Any, Callable, Sequence, TypeVar
+from typing import Any, Callable, Mapping, Sequence, TypeVar
 
 import msgspec
 
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
-from palm.errors import JobChanged, LateEvent, MessageFailed, PalmError
-from palm.named_jobs.progress import Ending, Inputs, Progress
+from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
+from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.ranks import Name
 from palm.named_jobs.records import escape_for_storage, pack, results_of, unpack
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, where
+from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable
@@ -38,7 +39,7 @@ from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
 from palm.wire.source_record import lines_later
-from palm.wire.streams import Description
+from palm.wire.streams import NEEDS_NAMED_JOB, Description, decode_reply
 
 Value = TypeVar("Value")
 
@@ -47,6 +48,9 @@ STATE_OVERHEAD_BYTES = 100
 
 POLL_INTERVAL_S = 0.1
 """How often a stateless stage looks at the clock while it waits for results."""
+
+UPGRADE_WAIT_S = 30.0
+"""How long a request is offered to other instances, which covers the replacement of one in a rolling upgrade."""
 
 NO_WINDOW = "no window"
 """The journal stores a description of each stateful stage's windows. A keyed stage has no windows, so this placeholder
@@ -66,6 +70,14 @@ class Changes:
     size_bytes: int = 0
     patience_s: float = inf
     """How long each stage may work on the batch before it postpones the remaining events."""
+    failed: list[tuple[int, Events]] = field(default_factory=list)
+    """The events and timers that have failed after waiting in a timed stage, with the index of that stage."""
+    step_count: int = 0
+    """The number of events and timers that the last timed stage has run."""
+
+    def write(self, tx: Transaction) -> None:
+        for write in self.writes:
+            write(tx)
 
 
 class StatelessStages:
@@ -97,8 +109,8 @@ class StatelessStages:
         endings = [*map(self._endings.pop, finished), *[POSTPONED] * (len(names) - len(finished))]
         events.errors = [ending if isinstance(ending, PalmError) else None for ending in endings]
         results: Results = [() if isinstance(ending, PalmError) else ending for ending in endings]
-        _restore_digits(self._job, self.index + len(self._route) - 1, events, results)
-        return _next_events(events, results)
+        restore_digits(self._job, self.index + len(self._route) - 1, events, results)
+        return next_events(events, results)
 
     def _send(self, names: Sequence[Name], inputs: Inputs) -> None:
         unfinished = dict(enumerate(names))
@@ -142,51 +154,156 @@ class KeyedStage:
     def process(self, events: Events, changes: Changes) -> Events:
         results = self._server.apply(events, self._server.ready_events(events, changes), None, changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
-        _restore_digits(self._job, self.index, events, results)
-        return _next_events(events, results)
+        restore_digits(self._job, self.index, events, results)
+        return next_events(events, results)
 
 
-class WindowedStage:
-    """A stage of a stream that calls a function of a `WindowedServer`.
+class WatermarkedStage(ABC):
+    """The part of a windowed or timed stage that keeps its watermarks (see `Watermarks`) and stores them.
 
-    A window closes when the watermark (see `Watermarks`) reaches the window's end. Its per-key states stay in the
-    journal until `archive` moves them, in batches. The watermark can depend on the clock, so every advance is
-    committed before the results that it releases leave the stage.
-
-    A replay or a reset of the watermark reopens windows. A reopened window continues from its archived value.
-
-    `reads_source` is False if the stage receives the results of other windows, which have no partitions.
+    The watermark can depend on the clock, so every advance is committed before it takes effect. `reads_source` is False
+    if the stage receives the results of windows or timers, which have no partitions.
     """
 
-    gives = StringForm.OTHER
+    settings = "class"
+    """Where the user sets `late`, `idle` and `ahead`."""
 
-    def __init__(self, job: SenderContext, index: int, description: Description, *, reads_source: bool) -> None:
-        assert description.window is not None, "a windowed stage has a window"
-        self.index = index
-        self.window = window = description.window
-        self.has_closed_windows = True
-        """Whether the journal may hold closed windows whose results have not been emitted yet."""
-        self.has_open_windows = True
-        """Whether the stage may still have time windows that have not been closed."""
-        self.feeds_windows = False
-        """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
+    def __init__(
+        self,
+        job: SenderContext,
+        index: int,
+        description: Description,
+        shape: str,
+        idle_s: float | None,
+        *,
+        reads_source: bool,
+    ) -> None:
+        self.index, self.idle_s = index, idle_s
         self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
         self._key = [job.id, index]
         self._reads_source = reads_source
         self._files = job.files if reads_source else None
+        self._partition_of = attrgetter("file" if self._files else "partition")
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
-        self._value_encoding = description.value_encoding
         self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
         self._horizon = Horizon(self._ahead_us)
-        self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
-        self._watermarks = Watermarks(NO_WATERMARK, {}, window.idle_s)
+        self._shape = shape
+        self._watermarks = Watermarks(NO_WATERMARK, {}, idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
-        job.read(partial(self._server.check_shape, self._shape))
         job.read(self._load_watermarks)
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the watermark is waiting for a partition."""
+        return self._watermarks.combined < self._watermarks.highest
+
+    @property
+    def awaits_unread_records(self) -> bool:
+        partitions = self._job.shared.partitions
+        return None in partitions.values() if partitions else self._watermarks.has_partitions
+
+    def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
+        """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
+        # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
+        partitions = self._job.shared.partitions
+        self._advance_to(self._reachable(partitions, next_sequence if has_backlog() else inf))
+
+    def apply_reset(self) -> None:
+        """Move the watermark back if `StreamState.reset_watermark` has asked for it."""
+        query = "SELECT reset_to FROM palm_stream_stages WHERE job = ? AND stage = ? AND reset_to IS NOT NULL"
+        for (reset_to,) in self._server.read(lambda tx: tx.execute(query, self._key)):
+            self._reopened_until = max(self._reopened_until, self._watermarks.combined)
+            self._watermarks.reset(reset_to)
+            self._on_reset(reset_to)
+            self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
+
+    @abstractmethod
+    def close_all(self, *, is_finished: bool) -> None:
+        """Release everything that waits for the watermark."""
+
+    @abstractmethod
+    def _on_advance(self, before_us: int) -> None:
+        """Note that the watermark has advanced from `before_us`."""
+
+    @abstractmethod
+    def _on_reset(self, reset_to: int) -> None:
+        """Note that the watermark has moved back."""
+
+    def _reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float) -> int:
+        if self._files:
+            return self._watermarks.reachable_in_files(self._files.last_file)
+        return self._watermarks.reachable(partitions if self._reads_source else {}, processed, time.monotonic())
+
+    def _advance_to(self, watermark_us: int) -> None:
+        if watermark_us > (before := self._watermarks.combined):
+            self._watermarks.combined = watermark_us
+            self._on_advance(before)
+            self._job.shared.record(Progress(write=self._save_watermarks()))
+
+    def _load_watermarks(self, tx: Transaction) -> None:
+        query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
+        for watermark, partitions, reopened_until in tx.execute(query, self._key):
+            self._watermarks.combined = watermark
+            if partitions is not None:  # release 0.3.0 stored only the first column
+                self._watermarks.by_partition, self._reopened_until = dict(unpack(partitions)), reopened_until
+
+    def _save_watermarks(self) -> Callable[[Transaction], None]:
+        """Return a write that stores the watermarks as they are now."""
+        values = [self._watermarks.combined, pack(list(self._watermarks.by_partition.items())), self._reopened_until]
+
+        def write(tx: Transaction) -> None:
+            tx.execute(
+                "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
+                "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (job, stage) DO UPDATE SET shape = excluded.shape, "
+                "watermark = excluded.watermark, partitions = excluded.partitions, "
+                "reopened_until = excluded.reopened_until",
+                [*self._key, self._shape, *values],
+            )
+
+        return write
+
+    def _finish_reset(self, reset_to: int, save: Callable[[Transaction], None], tx: Transaction) -> None:
+        save(tx)
+        clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
+        tx.execute(clear, [*self._key, reset_to])
+
+    def _future_error(self, id: str, time_us: int) -> MessageFailed:
+        return MessageFailed(
+            f"event {id} has the time {seconds_text(time_us)}, which is more than {seconds_text(self._ahead_us)} s "
+            f"ahead of the clock and of the watermark of {self._job.route[self.index]}: `time` must return seconds, "
+            f"not milliseconds, like the other events (to lift the limit, set ahead=None in its {self.settings})"
+        )
+
+
+class WindowedStage(WatermarkedStage):
+    """A stage of a stream that calls a function of a `WindowedServer`.
+
+    A window closes when the watermark (see `Watermarks`) reaches the window's end. Its per-key states stay in the
+    journal until `archive` moves them, in batches.
+
+    A replay or a reset of the watermark reopens windows. A reopened window continues from its archived value.
+    """
+
+    gives = StringForm.OTHER
+    settings = "Window"
+
+    def __init__(self, job: SenderContext, index: int, description: Description, *, reads_source: bool) -> None:
+        assert description.window is not None, "a windowed stage has a window"
+        self.window = window = description.window
+        shape = f"windows of {seconds_text(window.size_us)} s every {seconds_text(window.step_us)} s"
+        super().__init__(job, index, description, shape, window.idle_s, reads_source=reads_source)
+        self.has_closed_windows = True
+        """Whether the journal may hold closed windows whose results have not been emitted yet."""
+        self.has_open_windows = True
+        """Whether the stage may still have time windows that have not been closed."""
+        self.feeds_windows = False
+        """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
+        self._value_encoding = description.value_encoding
+        job.read(partial(self._server.check_shape, shape))
 
     def process(self, events: Events, changes: Changes) -> Events:
         watermarks, indexes = self._watermarks, self._server.ready_events(events, changes)
@@ -207,7 +324,7 @@ class WindowedStage:
             self._assign_windows(events, indexes[:done], *horizon)
             for index in indexes[done:]:
                 events.errors[index] = events.errors[index] or POSTPONED_COUNTED
-        watermarks.on_events(map(attrgetter("partition"), events.records), time.monotonic())
+        watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
         changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
         return Events()
@@ -219,7 +336,7 @@ class WindowedStage:
         each late event the end of the first window that it has missed.
         """
         ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
-        by_partition, combined = watermarks.by_partition, watermarks.combined
+        by_partition, combined, partition_of = watermarks.by_partition, watermarks.combined, self._partition_of
         windows: list[Sequence[StateKey]] = [()] * len(events)
         late_ends: dict[int, int] = {}
         for index in indexes:
@@ -227,7 +344,7 @@ class WindowedStage:
             if time_us > clock_limit_us and time_us > watermarks.highest + self._ahead_us:
                 events.errors[index] = self._future_error(events.id_at(index), time_us)
                 continue
-            ends, partition = ends_of(time_us), record.file if self._files else record.partition
+            ends, partition = ends_of(time_us), partition_of(record)
             if isinstance(partition, str) and partition not in by_partition:
                 watermarks.start_file(partition)
             own = by_partition.get(partition, NO_WATERMARK)
@@ -261,26 +378,6 @@ class WindowedStage:
                 windows[index], refused_ends[index] = own[own.index(last) + 1 :], last[0]
         return refused_ends
 
-    @property
-    def is_held_back(self) -> bool:
-        """Whether the watermark is waiting for a partition."""
-        return self._watermarks.combined < self._watermarks.highest
-
-    @property
-    def awaits_unread_records(self) -> bool:
-        partitions = self._job.shared.partitions
-        return None in partitions.values() if partitions else self._watermarks.has_partitions
-
-    def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
-        """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
-        if self._files:
-            self._advance_to(self._watermarks.reachable_in_files(self._files.last_file))
-            return
-        partitions = self._job.shared.partitions if self._reads_source else {}
-        # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
-        processed = next_sequence if has_backlog() else inf
-        self._advance_to(self._watermarks.reachable(partitions, processed, time.monotonic()))
-
     def close_all(self, *, is_finished: bool) -> None:
         """Close every open window, because the source is idle or finished."""
         last_end = self._server.read(self._server.table.last_window_end)
@@ -305,15 +402,6 @@ class WindowedStage:
             until = min(until, next_end if is_timed_by_end else next_end - earlier.window.size_us)
         self._advance_to(until)
 
-    def apply_reset(self) -> None:
-        """Move the watermark back if `StreamState.reset_watermark` has asked for it."""
-        query = "SELECT reset_to FROM palm_stream_stages WHERE job = ? AND stage = ? AND reset_to IS NOT NULL"
-        for (reset_to,) in self._server.read(lambda tx: tx.execute(query, self._key)):
-            self._reopened_until = max(self._reopened_until, self._watermarks.combined)
-            self._watermarks.reset(reset_to)
-            self.has_open_windows = True
-            self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
-
     def closed_windows(self, limit: int) -> list[tuple[int, bytes, bytes]]:
         """Return the end, key and value of up to `limit` closed windows, ordered by window and key."""
         rows = self._server.read(partial(self._server.table.page, limit=limit, until=self._watermarks.combined))
@@ -330,38 +418,12 @@ class WindowedStage:
         changes.writes.append(partial(self._server.table.archive, rows=rows, now=time.time()))
         changes.size_bytes += sum(len(value) for _, _, value in rows)
 
-    def _advance_to(self, watermark_us: int) -> None:
-        size, step, before = self.window.size_us, self.window.step_us, self._watermarks.combined
-        if watermark_us > before:
-            self.has_closed_windows |= (watermark_us - size) // step > (before - size) // step
-            self._watermarks.combined = watermark_us
-            self._job.shared.record(Progress(write=self._save_watermarks()))
+    def _on_advance(self, before_us: int) -> None:
+        size, step = self.window.size_us, self.window.step_us
+        self.has_closed_windows |= (self._watermarks.combined - size) // step > (before_us - size) // step
 
-    def _load_watermarks(self, tx: Transaction) -> None:
-        query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
-        for watermark, partitions, reopened_until in tx.execute(query, self._key):
-            self._watermarks.combined = watermark
-            if partitions is not None:  # release 0.3.0 stored only the first column
-                self._watermarks.by_partition, self._reopened_until = dict(unpack(partitions)), reopened_until
-
-    def _save_watermarks(self) -> Callable[[Transaction], None]:
-        """Return a write that stores the watermarks as they are now."""
-        values = [self._watermarks.combined, pack(list(self._watermarks.by_partition.items())), self._reopened_until]
-
-        def write(tx: Transaction) -> None:
-            tx.execute(
-                "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
-                "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark, "
-                "partitions = excluded.partitions, reopened_until = excluded.reopened_until",
-                [*self._key, self._shape, *values],
-            )
-
-        return write
-
-    def _finish_reset(self, reset_to: int, save: Callable[[Transaction], None], tx: Transaction) -> None:
-        save(tx)
-        clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
-        tx.execute(clear, [*self._key, reset_to])
+    def _on_reset(self, reset_to: int) -> None:
+        self.has_open_windows = True
 
     def _window_result(self, end_us: int, key: bytes, value: bytes) -> tuple[str, bytes]:
         """Return the id and the payload of a window's result."""
@@ -376,15 +438,8 @@ class WindowedStage:
     def _late_error(self, id: str, time_us: int, end_us: int, window_count: int, advice: str) -> LateEvent:
         counted = f"it counts only in {window_count} later windows; " if window_count else ""
         return LateEvent(
-            f"event {id} with time {_seconds(time_us)} reached {self._job.route[self.index]} after the "
-            f"window that ends at {_seconds(end_us)} had closed ({counted}{advice})"
-        )
-
-    def _future_error(self, id: str, time_us: int) -> MessageFailed:
-        return MessageFailed(
-            f"event {id} has the time {_seconds(time_us)}, which is more than {_seconds(self._ahead_us)} s "
-            f"ahead of the clock and of the watermark of {self._job.route[self.index]}: `time` must return seconds, "
-            "not milliseconds, like the other events (to lift the limit, set ahead=None in its Window)"
+            f"event {id} with time {seconds_text(time_us)} reached {self._job.route[self.index]} after the "
+            f"window that ends at {seconds_text(end_us)} had closed ({counted}{advice})"
         )
 
 
@@ -398,6 +453,7 @@ class _StatefulServer:
         self._job = job
         self._index = index
         self._takes = description.takes
+        self._needs_times = description.timers is not None and description.timers[2]
         self._is_windowed = description.window is not None
         self._has_json_windows = self._is_windowed and description.value_encoding == "json"
         # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
@@ -459,10 +515,10 @@ class _StatefulServer:
         """Drop the states of the previous batch, which must have been committed."""
         self._states = {}
 
-    def check_shape(self, shape: str, tx: Transaction) -> None:
-        """Raise JobChanged if the stage has stored states for windows of another size or step."""
-        query = "SELECT shape FROM palm_stream_stages WHERE job = ? AND stage = ? AND shape <> ?"
-        for (stored,) in tx.execute(query, [self._job.id, self._index, shape]):
+    def check_shape(self, shape: str, tx: Transaction, earlier: str = "") -> None:
+        """Raise JobChanged if the stage has stored states of another shape than this one or the `earlier` one."""
+        query = "SELECT shape FROM palm_stream_stages WHERE job = ? AND stage = ? AND shape NOT IN (?, ?)"
+        for (stored,) in tx.execute(query, [self._job.id, self._index, shape, earlier]):
             raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
 
     def save_shape(self, shape: str, tx: Transaction) -> None:
@@ -492,9 +548,47 @@ class _StatefulServer:
         self.table.save_columns(tx, *self._columns_of(keys), list(map(after.__getitem__, keys)))
 
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
+        if self._needs_times:
+            return send_to_timed_servers(self._job, self._index, ids, payloads, _has_no_times)
         if operation == "apply":
             self._job.shared.set_preparing(False)
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
+
+
+def _is_refusal(ending: Ending) -> bool:
+    return isinstance(ending, PalmError) and NEEDS_NAMED_JOB in str(ending)
+
+
+def _has_no_times(ending: Ending) -> bool:
+    reply = None if isinstance(ending, PalmError) else decode_reply(b"".join(results_of(ending)))
+    return reply is not None and len(reply.times_us) < len(reply.keys)
+
+
+def send_to_timed_servers(
+    job: SenderContext,
+    index: int,
+    ids: list[str],
+    payloads: list[bytes],
+    is_keyed: Callable[[Ending], bool] = _is_refusal,
+) -> list[Ending]:
+    """Send requests to the stage `index`, and again those that reach an instance which is still a `KeyedServer`.
+
+    `is_keyed` recognizes the answer of such an instance. Raises BadRequest if no other answers for `UPGRADE_WAIT_S`.
+    """
+    endings: list[Ending] = [()] * len(ids)
+    pending: Indexes = range(len(ids))
+    stop_at = inf
+    while True:
+        inputs = Inputs(range(len(pending)), pick(ids, pending), pick(payloads, pending))
+        put(endings, pending, job.send((job.route[index],), inputs)[0])
+        if not (pending := [n for n in pending if is_keyed(endings[n])]):
+            return endings
+        stop_at = min(stop_at, time.monotonic() + UPGRADE_WAIT_S)
+        if time.monotonic() >= stop_at:
+            raise BadRequest(
+                f"{job.route[index]} is a TimedServer, but has instances that are not: upgrade or stop them"
+            )
+        job.shared.wait(lambda: False, POLL_INTERVAL_S)
 
 
 def _restore_window_digits(
@@ -510,7 +604,7 @@ def _restore_window_digits(
             after[key] = restore_numbers(value, b"[%b]" % joined, [types])
 
 
-def _restore_digits(job: SenderContext, index: int, events: Events, results: Results) -> None:
+def restore_digits(job: SenderContext, index: int, events: Events, results: Results) -> None:
     """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
     types = job.shared.types
     if types.is_untyped_stage(index, is_windowed=False) and types.may_lose_digits(b" ".join(events.payloads)):
@@ -519,7 +613,7 @@ def _restore_digits(job: SenderContext, index: int, events: Events, results: Res
                 results[n] = tuple(restore_numbers(result, payload, types.source) for result in results_of(results[n]))
 
 
-def _next_events(events: Events, results: Results) -> Events:
+def next_events(events: Events, results: Results) -> Events:
     """Return the results of the events as new events for the next stage.
 
     If an event has several results, their ids are the event's id followed by `#0`, `#1` and so on.
@@ -541,5 +635,5 @@ def _next_events(events: Events, results: Results) -> Events:
     return next_events
 
 
-def _seconds(microseconds: float) -> str:
+def seconds_text(microseconds: float) -> str:
     return str(microseconds / US_PER_S).removesuffix(".0")

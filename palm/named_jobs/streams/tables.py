@@ -21,6 +21,17 @@ StateKey = tuple[int, bytes]
 
 BEFORE_ALL: StateKey = (-(2**63), b"")
 
+TIMERS = "timers"
+"""The shape of a timed stage in `palm_stream_stages`. Releases up to 0.6.0 refuse to continue a job that has it."""
+TIMED_STATE = 1
+"""The `window_end` of a timed stage's states. Those that it has stored as a keyed stage have 0."""
+
+RETRIABLE_STEPS = (
+    "sequence IS NULL AND stage >= (SELECT min(timed.stage) FROM palm_stream_stages AS timed "
+    f"WHERE timed.job = palm_stream_failures.job AND shape = '{TIMERS}')"
+)
+"""The condition for the rows of `palm_stream_failures` that have no message, and are retried by themselves."""
+
 
 class StateTable:
     """The states of one stage of one job. Only the states that a batch needs are ever in memory."""

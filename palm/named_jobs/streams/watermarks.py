@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Iterable, Mapping
+from typing import Any, Iterable, Mapping
 
 from palm.named_jobs.progress import CaughtUp
 
@@ -15,7 +15,7 @@ partition has never had an event. It covers the time for which producers and bro
 
 
 class Watermarks:
-    """The watermarks of one windowed stage, in microseconds.
+    """The watermarks of one windowed or timed stage, in microseconds.
 
     A partition's watermark is its newest event time minus the allowed lateness. The events of a source without
     partitions belong to the partition None. The `combined` watermark closes windows. It is the lowest watermark of the
@@ -51,7 +51,7 @@ class Watermarks:
         for partition in self.by_partition.keys() - {newest}:
             del self.by_partition[partition]
 
-    def on_events(self, partitions: Iterable[int | None], now: float) -> None:
+    def on_events(self, partitions: Iterable[Any], now: float) -> None:
         """Note that events have arrived. If the whole source was quiet before, no partition counts as idle at first,
         because a burst that is spread over all partitions reaches the job one partition at a time.
         """

@@ -1,5 +1,5 @@
-"""Wraps the functions of a `KeyedServer` or a `WindowedServer` as ordinary functions whose payload is a `Request` with
-a batch of events.
+"""Wraps the functions of a `KeyedServer`, `TimedServer` or `WindowedServer` as ordinary functions whose payload is a
+`Request` with a batch of events.
 
 The user's state is decoded before each event and encoded again after the event. As a result, the output does not depend
 on how events are grouped into requests. Also, if a function modifies its decoded copy of the state and then raises an
@@ -41,8 +41,9 @@ from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.results.deferred_errors import DeferError, ResumeError
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.scope import await_in_context
+from palm.runtime.user_code.timed_steps import Step, StepFunctions, Steps
 from palm.wire import streams
-from palm.wire.streams import MAX_KEY_BYTES, Description, FailedTry, Reply, Request
+from palm.wire.streams import MAX_KEY_BYTES, NEEDS_NAMED_JOB, Description, FailedTry, Reply, Request
 
 Function = Callable[..., Any]
 Answer = bytes | Iterator[bytes]
@@ -69,16 +70,23 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         raise BadRequest(f"function {name!r} of a {traits.kind.name} cannot yield: it must return its new state")
     if is_async and traits.window is not None:
         raise BadRequest(f"function {name!r} is async: a reduction runs synchronously, so use def")
-    stage = _KeyedStage(function, name, traits) if traits.window is None else _WindowedStage(function, name, traits)
+    if traits.timers and inspect.iscoroutinefunction(traits.timers.on_due) and not is_async:
+        raise BadRequest(f"on_due is async, so the function {name!r} must be async too")
+    stage = (_TimedStage if traits.timers else _WindowedStage if traits.window else _KeyedStage)(function, name, traits)
     # A timeout or a rate limit applies to a request. Clients of release 0.4.0 send several events in spite of that.
     stage.description.applies_singly = bool(options.timeout_ns or options.rate)
     budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
 
     @wraps(function)
     def answer(payload: bytes) -> Answer:
-        call = _Call(payload, budget_ns)
+        call = _Call(payload, budget_ns, stage.description)
         if call.request.operation == "describe":
             return streams.encode(stage.description)
+        if call.request.operation == "advance" and isinstance(stage, _TimedStage):
+            with call:
+                for step in call.steps(stage.functions):
+                    call.results_bytes += copy_context().run(_run_step, *step)
+            return call.answer()
         handle = stage.classifier(call) if call.request.operation == "classify" else stage.updater(call)
         with call:
             for index in call.events():
@@ -88,7 +96,12 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     @wraps(function)
     async def answer_async(payload: bytes) -> Answer:
         assert isinstance(stage, _KeyedStage), "only a keyed stage can be async"
-        call = _Call(payload, budget_ns)
+        call = _Call(payload, budget_ns, stage.description)
+        if call.request.operation == "advance" and isinstance(stage, _TimedStage):
+            with call:
+                for step in call.steps(stage.functions):
+                    call.results_bytes += await await_in_context(copy_context(), _await_step(*step))
+            return call.answer()
         if call.request.operation != "apply":
             return answer(payload)
         handle = stage.async_updater(call)
@@ -100,6 +113,15 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     return answer_async if is_async else answer
 
 
+def _run_step(begin: Callable[[], Any], store: Callable[[Any], int]) -> int:
+    return store(begin())
+
+
+async def _await_step(begin: Callable[[], Any], store: Callable[[Any], int]) -> int:
+    returned = begin()
+    return store(await returned if inspect.isawaitable(returned) else returned)
+
+
 class _Call:
     """One request that contains a batch of events, together with the reply that is being built for the request.
 
@@ -107,10 +129,13 @@ class _Call:
     the current event, and is deferred to the request that resends it.
     """
 
-    def __init__(self, payload: bytes, budget_ns: int) -> None:
+    def __init__(self, payload: bytes, budget_ns: int, description: Description) -> None:
         request = streams.decode_request(payload)
-        if request is None:
-            text = "keeps its state in a journal, so it needs a named job: use client.run(name, source, route)"
+        if request is None or request.operation == "advance" and not description.timers:
+            raise RefusedResult("BAD_REQUEST", "BadRequest", NEEDS_NAMED_JOB)
+        is_old_client = request.operation == "describe" and not request.accepts_timers
+        if description.timers and (is_old_client or request.operation == "apply"):
+            text = "is a TimedServer, so start its job again with a client of release 0.7.0 or later"
             raise RefusedResult("BAD_REQUEST", "BadRequest", text)
         work = CURRENT.get()
         assert work is not None, "a served function has a message"
@@ -137,12 +162,26 @@ class _Call:
             if self.results_bytes > max_bytes or now() >= stop_at:
                 return
 
+    def steps(self, functions: StepFunctions) -> Iterator[Step]:
+        """Like `events`, for the events and timers of an "advance" request."""
+        assert self.request.advance is not None, "the operation is advance"
+        reply, now, max_steps = self.reply, self._work.now, self.request.advance.max_steps or 1
+        max_bytes = min(MAX_RESULTS_BYTES, self.max_payload_bytes)
+        for step in Steps(functions, self.request, reply, self._work, self.max_payload_bytes):
+            if reply.step_count and (
+                reply.step_count >= max_steps or reply.size_bytes > max_bytes or now() >= self._stop_at
+            ):
+                return
+            yield step
+            reply.step_count, reply.size_bytes = reply.step_count + 1, self.results_bytes
+
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._work.stream_request, self.reply.took_ns = None, self._work.now() - self._began_at
-        if error is not None and len(self.request.events) > 1:
+        advance = self.request.advance
+        if error is not None and (advance.max_steps if advance else len(self.request.events) > 1):
             raise DeferError(error, self._reply_with)
 
     def _reply_with(self, failed_try: FailedTry) -> Answer:
@@ -156,13 +195,6 @@ class _Call:
             return encoded
         return (encoded[start : start + limit] for start in range(0, len(encoded), limit))
 
-    def output_error(self, size: int) -> RefusedResult:
-        text = (
-            f"returned {size} bytes of state and results for one event, over the limit of {self.max_payload_bytes} "
-            f"(set the class's max_payload_bytes = ..., up to {PAYLOAD_CEILING_BYTES})"
-        )
-        return RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
-
 
 class _KeyedStage:
     def __init__(self, function: Function, name: str, traits: Traits) -> None:
@@ -175,9 +207,8 @@ class _KeyedStage:
             _without_none(state) or returned_state, name, codec_name, "state"
         )
         self._decode_event = decoder_and_encoder(event, name, codec_name)[0]
-        self._encode_result = (
-            encode_value if result is None and codec_name is None else decoder_and_encoder(result, name, codec_name)[1]
-        )
+        self._encode_output = _output_encoder(self._encode_state, result, name, codec_name)
+        self._event_hint, self._result_hint = event, result
         self._key = _key_function(traits.key, event, codec_name)
         self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
@@ -201,45 +232,56 @@ class _KeyedStage:
         """Return the two steps of an event: one calls the user's function, and one adds its output to the reply."""
         events, slots, accepts_bare_results = call.request.events, call.request.slots, call.request.accepts_bare_results
         states, all_results, max_bytes = call.reply.states, call.reply.results, call.max_payload_bytes
-        function, decode_state, decode_event = self._function, self._decode_state, self._decode_event
-        encode_state, encode_result = self._encode_state, self._encode_result
+        function, decode_state, decode_event = self._function, self._read_state, self._decode_event
+        encode_output = self._encode_output
 
         def begin(index: int) -> Any:
-            if (state := states[slots[index]]) is not None:
-                try:
-                    state = decode_state(state)
-                except RefusedResult as error:
-                    text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
-                    raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
-            return function(state, decode_event(events[index]))
+            state = states[slots[index]]
+            return function(None if state is None else decode_state(state), decode_event(events[index]))
 
         def store(index: int, returned: object) -> None:
-            if not isinstance(returned, tuple) or len(returned) != 2:
-                raise _bad_result(
-                    f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
-                )
-            state, result = returned
-            results: bytes | tuple[bytes, ...] = ()
-            size = 0
-            if isinstance(result, list) or hasattr(result, "__next__"):
-                results = _encode_each(encode_result, result)
-                size = sum(map(len, results))
-            elif result is not None:
-                if type(only := encode_result(result)) is not bytes:
-                    raise _not_bytes(only, "result")
-                results, size = only if accepts_bare_results else (only,), len(only)
-            if state is not None:
-                if type(state := encode_state(state)) is not bytes:
-                    raise _not_bytes(state, "state")
-                size += len(state)
-            if size > max_bytes:
-                raise call.output_error(size)
+            state, results, size = encode_output(returned, max_bytes)
             slot = slots[index]
             call.results_bytes += size - len(states[slot] or b"")
             states[slot] = state
-            all_results.append(results)
+            all_results.append(results if accepts_bare_results or type(results) is tuple else (results,))
 
         return begin, store
+
+    def _read_state(self, state: bytes) -> Any:
+        try:
+            return self._decode_state(state)
+        except RefusedResult as error:
+            text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
+            raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
+
+
+class _TimedStage(_KeyedStage):
+    def __init__(self, function: Function, name: str, traits: Traits) -> None:
+        super().__init__(function, name, traits)
+        assert traits.timers is not None, "a timed server has timers"
+        due, on_due, late_us, idle_s, self.description.ahead_s = traits.timers
+        codec_name, decode_event = _codec_name_of(function), self._decode_event
+        result = state_and_result_hints(hints_of(on_due, "on_due", codec_name)[1], "on_due")[1] or self._result_hint
+        self.functions = StepFunctions(
+            self._read_state,
+            lambda state, event: function(state, decode_event(event)),
+            due,
+            on_due,
+            self._encode_output,
+            _output_encoder(self._encode_state, result, "on_due", codec_name),
+        )
+        self._time = traits.time
+        if traits.time is not None:
+            self._decode_for_time = _hook_decoder(traits.time, "time", self._event_hint, codec_name)
+        self.description.timers = late_us, idle_s, traits.time is not None
+        if self._result_hint is None:
+            self.description.gives = form_of(result, codec_name)
+
+    def classifier(self, call: _Call) -> Handler:
+        if self._time is None:
+            return super().classifier(call)
+        return partial(_classify, self._key, self._time, self._decode_for_time, call)
 
 
 class _WindowedStage:
@@ -259,16 +301,10 @@ class _WindowedStage:
         )
 
     def classifier(self, call: _Call) -> Handler:
-        return partial(self._classify, call)
+        return partial(_classify, self._key, self._time, self._decode_for_time, call)
 
     def updater(self, call: _Call) -> Handler:
         return partial(self._apply, call)
-
-    def _classify(self, call: _Call, index: int) -> None:
-        event = call.request.events[index]
-        key, time_us = self._key(event), _microseconds(self._time(self._decode_for_time(event)))
-        call.reply.keys.append(key)
-        call.reply.times_us.append(time_us)
 
     def _apply(self, call: _Call, index: int) -> None:
         """Add an event to every time window that contains it. If the user's function fails for any of those windows, no
@@ -283,10 +319,58 @@ class _WindowedStage:
             changes.append((slot, _as_bytes(after, "value")))
             size += len(after)
         if size > call.max_payload_bytes:
-            raise call.output_error(size)
+            raise _too_large(size, call.max_payload_bytes)
         for slot, value in changes:
             call.results_bytes += len(value) - len(states[slot] or b"")
             states[slot] = value
+
+
+def _classify(key_of: Function, time_of: Function, decode: Function, call: _Call, index: int) -> None:
+    event = call.request.events[index]
+    key, time_us = key_of(event), _microseconds(time_of(decode(event)))
+    call.reply.keys.append(key)
+    call.reply.times_us.append(time_us)
+
+
+def _output_encoder(
+    encode_state: Function, result_hint: Any, name: str, codec_name: CodecName | None
+) -> Callable[[Any, int], tuple[bytes | None, Any, int]]:
+    """Return a function from a returned pair and a size limit to the encoded state, the results and their size."""
+    is_untyped = result_hint is None and codec_name is None
+    encode_result: Function = encode_value if is_untyped else decoder_and_encoder(result_hint, name, codec_name)[1]
+
+    def encode(returned: Any, max_bytes: int) -> tuple[bytes | None, Any, int]:
+        if not isinstance(returned, tuple) or len(returned) != 2:
+            raise _bad_result(
+                f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
+            )
+        state, result = returned
+        results: Any = ()
+        size = 0
+        if isinstance(result, list) or hasattr(result, "__next__"):
+            results = _encode_each(encode_result, result)
+            size = sum(map(len, results))
+        elif result is not None:
+            if type(results := encode_result(result)) is not bytes:
+                raise _not_bytes(results, "result")
+            size = len(results)
+        if state is not None:
+            if type(state := encode_state(state)) is not bytes:
+                raise _not_bytes(state, "state")
+            size += len(state)
+        if size > max_bytes:
+            raise _too_large(size, max_bytes)
+        return state, results, size
+
+    return encode
+
+
+def _too_large(size: int, limit: int) -> RefusedResult:
+    text = (
+        f"returned {size} bytes of state and results for one event, over the limit of {limit} "
+        f"(set the class's max_payload_bytes = ..., up to {PAYLOAD_CEILING_BYTES})"
+    )
+    return RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
 
 
 def _codec_name_of(function: Function) -> CodecName | None:

@@ -11,7 +11,7 @@ import msgspec
 
 from palm.core.kinds import Traits
 from palm.payloads.codecs import form_of, is_json, remove_from_union, unwrap_hint
-from palm.payloads.column_types import field_of_hint, fields_of_hint, kind_of, type_of_hint
+from palm.payloads.column_types import common_type, field_of_hint, fields_of_hint, kind_of, type_of_hint
 from palm.payloads.declared import StringForm
 from palm.payloads.pydantic.codec import wants_pydantic
 from palm.runtime.user_code.declarations.options import options_of
@@ -54,6 +54,11 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
     result_class = get_origin(unwrap_hint(remove_from_union(result.type, types.NoneType)))
     is_tuple = result_class is tuple and result.codec_name is None
     result_type = type_of_hint(result.type) if is_tuple or is_json(*result) else None
+    if traits.timers is not None:
+        of_timers = state_and_result_hints(hints_of(traits.timers.on_due, "on_due", payload.codec_name)[1], "on_due")[1]
+        result_type = common_type(
+            result_type, type_of_hint(of_timers) if is_json(of_timers, result.codec_name) else None
+        )
     if traits.window is not None:
         key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
         key = key if key in _KEY_TYPES else None

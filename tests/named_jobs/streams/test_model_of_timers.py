@@ -1,0 +1,214 @@
+"""A `TimedServer` gives the results of a plain loop, in the same order, whatever the batches, faults and interleaving.
+
+A state is the list of its key's steps, so it shows every step that is lost, repeated or out of order.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from math import inf
+from random import Random
+from typing import Any
+
+import pytest
+
+import palm
+from palm import Record, RecordBatch
+from palm.errors import LateEvent
+from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
+from tests.support.examples_from_seeds import random_examples
+from tests.support.rare_states import reach
+
+
+class Rules:
+    """The user's functions. A step that `fails` raises, until the operator has fixed the code."""
+
+    def __init__(self, salt: float) -> None:
+        self.salt, self.is_fixed = salt, False
+
+    def fails(self, name: str) -> bool:
+        return not self.is_fixed and Random(f"{self.salt} {name}").random() < 0.1
+
+    def on_event(self, state: dict | None, event: dict, now: float) -> tuple[dict | None, list[dict]]:
+        if self.fails(event["name"]):
+            raise ValueError(event["name"])
+        seen = [*(state["seen"] if state else ()), event["name"]]
+        due = None if event["delay"] is None else now + event["delay"]
+        state = {"key": event["key"], "seen": seen, "due": due, "repeats": event["repeats"]}
+        return None if event["deletes"] else state, [{"now": now, "seen": seen}] * event["results"]
+
+    def on_due(self, state: dict, now: float, is_ending: bool) -> tuple[dict | None, list[dict]]:
+        if self.fails(name := f"{state['key']}@{now:.0f}"):
+            raise ValueError(name)
+        seen = [*state["seen"], name]
+        later = state | {"seen": seen, "due": now + 1, "repeats": state["repeats"] - 1}
+        return later if state["repeats"] else None, [{"now": now, "seen": seen, "is_ending": is_ending}]
+
+
+class Judge:
+    """Drops the late events, sorts the others, and fires the due timers before each."""
+
+    def __init__(self, rules: Rules, events: list[dict], late: float, *, is_finished: bool) -> None:
+        self.rules, self.results, self.failed, self.late = rules, [], [], []
+        self.states: dict[str, dict] = {}
+        self.timers: dict[str, float] = {}
+        watermarks, accepted = dict.fromkeys(sorted({event["partition"] for event in events}), -inf), []
+        for event in events:
+            (self.late if event["at"] < watermarks[event["partition"]] else accepted).append(event)
+            watermarks[event["partition"]] = max(watermarks[event["partition"]], event["at"] - late)
+        self.watermark = inf if is_finished else min(watermarks.values())
+        self.newest = max(event["at"] for event in accepted)
+        for event in sorted(accepted, key=lambda event: (event["at"], event["partition"])):
+            if event["at"] < self.watermark:
+                self._fire_until(event["at"])
+                self._step(event["key"], event["at"], event)
+        self._fire_until(self.watermark)
+
+    def _fire_until(self, until: float) -> None:
+        while self.timers and (first := min((due, key) for key, due in self.timers.items()))[0] <= until:
+            self._step(first[1], self.timers.pop(first[1]), None)
+
+    def _step(self, key: str, now: float, event: dict | None) -> None:
+        try:
+            if event is None:
+                state, results = self.rules.on_due(self.states[key], now, now > self.newest)
+            else:
+                state, results = self.rules.on_event(self.states.get(key), event, now)
+        except ValueError as error:
+            reach("an event fails" if event else "a timer fails")
+            self.failed.append(str(error))
+            return
+        self.results += results
+        self.states.pop(key, None)
+        self.timers.pop(key, None)
+        if state is not None:
+            self.states[key] = state
+        if state is not None and state["due"] is not None:
+            if state["due"] <= now:
+                reach("a timer is due at once")
+            self.timers[key] = max(now, state["due"])
+
+
+def server_for(rules: Rules, lateness: float, slow_s: float, options: dict) -> type:
+    class Timed(palm.TimedServer):
+        late = lateness
+
+        def key(self, event: dict) -> str:
+            return event["key"]
+
+        def time(self, event: dict) -> int:
+            return event["at"]
+
+        @palm.function(**options)
+        def add(self, state: dict | None, event: dict) -> tuple[dict | None, list[dict]]:
+            assert self.message.record.partition == event["partition"]
+            time.sleep(slow_s * (event["key"] == "jam"))
+            return rules.on_event(state, event, self.now)
+
+        def due(self, state: dict) -> float | None:
+            return state["due"]
+
+        def on_due(self, state: dict) -> tuple[dict | None, list[dict]]:
+            return rules.on_due(state, self.now, self.is_ending)
+
+    return Timed
+
+
+class Plain(palm.RegisteredServer):
+    def same(self, value: dict) -> dict:
+        return value
+
+
+class Topic:
+    """A source whose partitions are never read to their ends, so that none is idle, and a sink."""
+
+    def __init__(self, events: list[dict], batch_size: int) -> None:
+        self.events, self.batch_size, self.offered = events, batch_size, 0
+        self.results: dict[str, dict] = {}
+
+    def read(self, position: int | None) -> RecordBatch | None:
+        start = position or 0
+        if start == len(self.events) < self.offered:
+            return None
+        events = self.events[start : min(self.offered, start + self.batch_size)]
+        time.sleep(0.01 if events else HEARTBEAT_S)
+        records = {index: Record(partition=event["partition"]) for index, event in enumerate(events)}
+        partitions = {event["partition"]: False for event in self.events}
+        return RecordBatch(events, start + len(events), None, records, partitions)
+
+    def ack(self, position: int) -> None:
+        pass
+
+    def write(self, output: palm.Output) -> None:
+        for id, payload in output:
+            assert self.results.setdefault(id, json.loads(payload)) == json.loads(payload), "an id has two results"
+
+
+def generate_events(rng: Random, partition_count: int) -> list[dict]:
+    return [
+        {
+            "name": f"e{number}",
+            "key": rng.choice(["tea", "tea", "jam", "oil", "rye"]),
+            "partition": number if number < partition_count else rng.randrange(partition_count),
+            "at": number // 2 - rng.choice([0, 0, 0, 1, 2, 5]),
+            "delay": rng.choice([None, -1, 0, 1, 1, 2, 6]),
+            "repeats": rng.choice([0, 0, 1, 12]),
+            "results": rng.choice([0, 1, 1, 2]),
+            "deletes": rng.random() < 0.1,
+        }
+        for number in range(30)
+    ]
+
+
+def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:
+    def is_at_rest() -> bool:
+        if not supervisor.is_at_rest(min(topic.offered, len(topic.events))):
+            return False
+        states = dict(supervisor.jobs.stream("job").states(returns=dict))
+        failed = len(list(supervisor.jobs.failures("job")))
+        expected = len(judge.results), judge.states, len(judge.failed + judge.late)
+        return (len(topic.results), states, failed) == expected
+
+    has_rested = supervisor.wait_until(is_at_rest)
+    assert list(topic.results.values()) == judge.results
+    stream = supervisor.jobs.stream("job")
+    failed: list[Any] = list(stream.failed_events())
+    assert [one.sequence for one in failed if isinstance(one.error, LateEvent)] == list(
+        map(topic.events.index, judge.late)
+    )
+    assert sorted(
+        re.findall(r"ValueError: (\S+)", str(one.error))[0] for one in failed if one.sequence is None
+    ) == sorted(judge.failed)
+    assert has_rested
+
+
+@pytest.mark.reaches("an event fails", "a timer fails", "a timer is due at once")
+@random_examples(8)
+def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
+    with small_simulation(rng := Random(seed)) as sim:
+        rules, late = Rules(rng.random()), rng.choice([0, 2, 2, inf])
+        sim.serve(server_for(rules, late, rng.choice([0, 0.1]), rng.choice([{}, {}, {}, {"timeout": 5}])))
+        sim.serve(Plain)
+        route = rng.choice([["timed.add"], ["timed.add", "plain.same"], ["plain.same", "timed.add"]])
+        topic = Topic(generate_events(rng, rng.choice([1, 2])), rng.choice([1, 4, 30]))
+        supervisor = Supervisor(sim, "job", lambda client: client.run("job", topic, route, into=topic, keep=1000))
+        supervisor.start()
+        for topic.offered in rng.randint(2, 29), 31:
+            supervisor.faults = [generate_fault(rng) for _ in range(rng.randint(0, 2))]
+            judge = Judge(rules, topic.events[: topic.offered], late, is_finished=topic.offered > 30)
+            check_round(supervisor, topic, judge)
+
+        supervisor.faults, rules.is_fixed = [], True
+        assert supervisor.wait_until(lambda: not supervisor.is_running)
+        assert supervisor.jobs.retry("job", late=True) == len(judge.failed + judge.late)
+        supervisor.faults = [generate_fault(rng)]
+        supervisor.start()
+        assert supervisor.wait_until(lambda: not supervisor.is_running)
+        assert not list(supervisor.jobs.failures("job")) and not supervisor.jobs.info("job").failed_results
+        results = list(topic.results.values())
+        assert [one["now"] for one in results] == sorted(one["now"] for one in results), "time has gone back"
+        applied = sorted(one["seen"][-1] for one in results if "is_ending" not in one)
+        assert applied == sorted(event["name"] for event in topic.events for _ in range(event["results"]))
+        supervisor.end(deletes_job=True)
