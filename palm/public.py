@@ -49,6 +49,7 @@ from palm.named_jobs.connector import Batch as Batch
 from palm.named_jobs.connector import Connector as Connector
 from palm.named_jobs.connector import RecordBatch as RecordBatch
 from palm.named_jobs.jobs import NamedJobs as NamedJobs
+from palm.named_jobs.merge import Merge as Merge
 from palm.named_jobs.run import Run as Run
 from palm.named_jobs.streams.reading import FailedEvent as FailedEvent
 from palm.named_jobs.streams.reading import StreamState as StreamState

@@ -194,7 +194,10 @@ def errors(client: Client) -> None:
 
 
 NUMBERS, WORK = Served("source/parity.py"), Served("source/work.py")
-NEXMARK = [Served(f"nexmark/queries.py:{name}") for name in ("Bids", "Auctions", "Highest", "Hottest")]
+NEXMARK = [
+    Served(f"nexmark/queries.py:{name}")
+    for name in ("Bids", "Auctions", "Highest", "Hottest", "Local", "Winners", "Categories", "Sellers", "Sessions")
+]
 FLOW = [Served(f"flow/words.py:{name}") for name in ("Lines", "Tee", "Words")]
 
 RUNS: dict[str, list[Example]] = {

@@ -28,7 +28,7 @@ TOPICS = {
     "Headers and middleware": "middleware ServerCall ClientCall",
     "Background tasks": "Task AsyncTask TaskInfo TaskTry Schedule",
     "Named jobs": "Run NamedJobs",
-    "Sources and sinks": "Files Query Table Kafka Connector Record RecordBatch Unreadable",
+    "Sources and sinks": "Files Query Table Kafka Merge Connector Record RecordBatch Unreadable",
     "Streams": "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent",
     "Key-value stores": "Store AsyncStore",
     "Exceptions": "PalmError",

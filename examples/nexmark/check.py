@@ -1,4 +1,5 @@
 """Runs Nexmark queries 1, 2, 5 and 7 on an open stream, and compares their results with a serial computation.
+Runs queries 3, 4, 6, 9 and 11 on finite sources, and compares their results with DuckDB's (`pip install duckdb`).
 
 python examples/nexmark/check.py [BIDS]    # after starting the servers in queries.py
 """
@@ -13,11 +14,29 @@ import uuid
 from collections import Counter, defaultdict
 from typing import Any
 
-from queries import ROUTES, Bid  # type: ignore[import-not-found]  # in this directory
+from queries import ROUTES, Auction, Bid, Person  # type: ignore[import-not-found]  # in this directory
 
-from palm import Client
+from palm import Client, Merge
 
 TIMEOUT_S = 30
+
+SALES = """WITH sale AS (
+    SELECT auction.id, seller, category, expires, bidder, price FROM auction JOIN bid ON bid.auction = auction.id
+    WHERE bid.at >= auction.at AND bid.at < expires
+    QUALIFY row_number() OVER (PARTITION BY auction.id ORDER BY price DESC, bid.at) = 1
+)"""
+SQL = {
+    3: """SELECT name, state, auction.id FROM person JOIN auction ON seller = person.id
+        WHERE category = 10 AND state IN ('OR', 'ID', 'CA')""",
+    4: f"""{SALES} SELECT category, sum(price) OVER so_far // count(*) OVER so_far FROM sale
+        WINDOW so_far AS (PARTITION BY category ORDER BY expires)""",
+    6: f"""{SALES} SELECT seller, sum(price) OVER latest // count(*) OVER latest FROM sale
+        WINDOW latest AS (PARTITION BY seller ORDER BY expires ROWS 9 PRECEDING)""",
+    9: f"{SALES} SELECT id, bidder, price FROM sale",
+    11: """WITH gap AS (SELECT *, bid.at - lag(bid.at) OVER (PARTITION BY bidder ORDER BY bid.at) AS pause FROM bid),
+        numbered AS (SELECT *, count(*) FILTER (pause >= 10) OVER (PARTITION BY bidder ORDER BY gap.at) AS n FROM gap)
+        SELECT bidder, count(*), min(numbered.at), max(numbered.at) FROM numbered GROUP BY bidder, n""",
+}
 
 
 def generate(count: int) -> list[Bid]:
@@ -27,6 +46,19 @@ def generate(count: int) -> list[Bid]:
         Bid(n // 30 + rng.randrange(10), rng.randrange(500), rng.randrange(100, 300), 1000 + n / 20 - rng.random())
         for n in range(count)
     ]
+
+
+def generate_tables(count: int) -> dict[str, list[Any]]:
+    """Return the bids with their auctions, each of which misses its first and last bids, and a few sellers."""
+    rng = random.Random(29)
+    return {
+        "person": [Person(id, f"person {id}", ["OR", "ID", "CA", "WA", "NY"][id % 5]) for id in range(8)],
+        "auction": [
+            Auction(id, rng.randrange(8), 10 + rng.randrange(2), 988 + id * 1.5, 997 + id * 1.5 + rng.random() * 4)
+            for id in range(count // 30 + 10)
+        ],
+        "bid": generate(count),
+    }
 
 
 class Feed:
@@ -72,12 +104,39 @@ def serial(query: int, bids: list[Bid]) -> list[Any]:
     return answer
 
 
+def in_duckdb(query: int, tables: dict[str, list[Any]]) -> list[Any]:
+    import duckdb  # only these queries need it
+
+    with duckdb.connect() as database:
+        for name, rows in tables.items():
+            shape = [{column: type(value).__name__ for column, value in vars(rows[0]).items()}]
+            structure = json.dumps(shape).replace('"str"', '"varchar"').replace('"float"', '"double"')
+            data = json.dumps(list(map(vars, rows)))
+            database.execute(
+                f"CREATE TABLE {name} AS SELECT unnest(from_json(?, '{structure}'), max_depth := 2)", [data]
+            )
+        return sorted(database.execute(SQL[query]).fetchall())
+
+
+def in_palm(client: Client, name: str, query: int, tables: dict[str, list[Any]]) -> list[Any]:
+    names = ["person", "auction"] if query == 3 else ["auction", "bid"]
+    source = tables["bid"] if query == 11 else Merge(**{one: tables[one] for one in names})
+    outcomes = client.run(name, source, ROUTES[query], returns=dict).outcomes()
+    results = [result for outcome in outcomes for result in outcome.results]
+    if query == 9:
+        return sorted((sale["auction"]["id"], sale["bid"]["bidder"], sale["bid"]["price"]) for sale in results)
+    return sorted(tuple(result.values()) for result in results)
+
+
 def run(client: Client, query: int, count: int = 5_000) -> tuple[list[Any], list[Any]]:
-    """Return the results of the cluster and those of the serial computation, both sorted."""
+    """Return the results of the cluster and the expected ones, both sorted."""
+    name = f"nexmark-{query}-{uuid.uuid4().hex[:8]}"
+    if query in SQL:
+        tables = generate_tables(count)
+        return in_palm(client, name, query, tables), in_duckdb(query, tables)
     bids = generate(count)
     expected = serial(query, bids)
     feed = Feed(bids, len(expected))
-    name = f"nexmark-{query}-{uuid.uuid4().hex[:8]}"
     client.run(name, feed, ROUTES[query], into=feed)
     results = list(feed.results.values())
     if query in (5, 7):
@@ -91,4 +150,5 @@ if __name__ == "__main__":
             results, expected = run(client, query, *map(int, sys.argv[1:2]))
             verdict = "matching" if results == expected else "NOT matching"
             last = f"; the last is {results[-1]}" if results else ""
-            print(f"query {query}: {len(results)} results, {verdict} a serial computation{last}")
+            judge = "DuckDB" if query in SQL else "a serial computation"
+            print(f"query {query}: {len(results)} results, {verdict} {judge}{last}")

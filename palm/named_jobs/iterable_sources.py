@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import json
 from hashlib import blake2b
 from typing import Any, Iterable, Sequence
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
-from palm.named_jobs.connector import Batch, Connector, Sink, Source
+from palm.errors import BadRequest
+from palm.named_jobs.connector import Batch, Connector, RecordBatch, Sink, Source
 from palm.named_jobs.iterator_source import BATCH_BYTES, BATCH_RECORDS, IterableSource
 from palm.named_jobs.records import encode_payloads, escape_for_storage, pack
 from palm.payloads.marks import remove_marks
+from palm.wire.metadata import MAX_ID_BYTES
 
 MAX_HASHED_RECORDS = 100_000
 MAX_HASHED_LAZY_RECORDS = 1000
@@ -60,6 +63,38 @@ def sinks_of(into: Any) -> list[Sink]:
 def description_of(connector: object) -> str:
     describe = getattr(connector, "describe", None)
     return escape_for_storage(str(describe()) if callable(describe) else type(connector).__name__)
+
+
+def batch_of(records: Any, position: Any, source: str) -> RecordBatch | None:
+    """Check and convert the value that a source's `read` has returned."""
+    if records is None:
+        return None
+    if not isinstance(records, Batch):
+        pairs = list(records.items() if isinstance(records, dict) else records)
+        if not all(isinstance(pair, tuple | list) and len(pair) == 2 for pair in pairs):
+            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
+        last = pairs[-1][0] if pairs else position
+        records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
+    try:
+        # Round-trip the position through JSON, so that it has the same types as after a restart.
+        position = json.loads(json.dumps(records.position, allow_nan=False))
+        ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
+        max_id_bytes = max((len(id.encode()) for id in ids or ()), default=0)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
+    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
+        raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
+    if isinstance(records, RecordBatch):
+        return RecordBatch(records.payloads, position, ids, records.records, records.partitions, records.source_id)
+    return RecordBatch(records.payloads, position, ids)
+
+
+def _text_if_bytes(id: Any) -> Any:
+    return id.decode(errors="backslashreplace") if isinstance(id, bytes) else id
+
+
+def _id_text(id: Any) -> str:
+    return str(_text_if_bytes(id)) if isinstance(id, str | bytes) else json.dumps(id, separators=(",", ":"))
 
 
 def _check_blocking(connector: object, *methods: str) -> None:

@@ -37,7 +37,7 @@ from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
-REDUCTION_STAGE, DIRECT_STAGE = -105, -106
+REDUCTION_STAGE, DIRECT_STAGE, HOLDER_STAGE = -105, -106, -107
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """
@@ -93,6 +93,26 @@ class JobTypes:
     def add_source(self, columns: ColumnType) -> None:
         """Report the column types of rows that the source is about to return."""
         self.source = common_type(self.source, columns)
+
+    def add_values(self, values: Sequence[Any]) -> None:
+        """Report the types of those of a source's records that are Python values."""
+        # A value that contains itself has already failed, and a generator may be changing one that it has yielded.
+        with suppress(RuntimeError):
+            self.add_source(type_of_values([one for one in values if not isinstance(one, bytes | Unreadable)]))
+
+    def of_field(self, name: str) -> JobTypes:
+        """Return the types for the source of a `Merge` whose records are the field `name` of the payloads."""
+
+        def describe(stage: Stage) -> FunctionColumns | None:
+            columns = self._columns_of(0)
+            return columns and FunctionColumns(columns.nested.get(name, {}))
+
+        return JobTypes(self._route, describe)
+
+    def add_fields(self, fields: dict[str, ColumnType]) -> None:
+        """Report the types of such sources. Results may inherit them within a field, or as columns of their own."""
+        for columns in fields.values():
+            self.add_source((columns if isinstance(columns, dict) else {}) | fields)
 
     def payload(self) -> dict[str, Field] | None:
         """Return the fields that the route's first function expects, or None if its server does not report them."""
@@ -194,10 +214,7 @@ class JobTypes:
         has a value which the function cannot receive.
         """
         if not set(map(type, values)) <= {bytes, Unreadable}:
-            # A value that contains itself has already failed, and a generator may be changing one that it has yielded.
-            with suppress(RuntimeError):
-                records = [one for one in values if not isinstance(one, bytes | Unreadable)] if self._has_sinks else []
-                self.add_source(type_of_values(records))
+            self.add_values(values if self._has_sinks else ())
             return {}
         source = self.source if isinstance(self.source, dict) else {}
         if scalars_in(source) <= _UNIFORM_TYPES:

@@ -18,7 +18,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
-from palm.named_jobs.job_types import DIRECT_STAGE, MERGE_STAGE
+from palm.named_jobs.job_types import DIRECT_STAGE, HOLDER_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState
@@ -262,6 +262,16 @@ class NamedJobs:
             tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])
             with journal_timeout(math.inf):
                 yield tx, job
+
+    def watermark_holders(self) -> Sequence[tuple[str, str]]:
+        """Internal: return the name of each running job whose watermark is held back, and the reason."""
+        with self._transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT name, value FROM palm_jobs JOIN palm_stream_states ON job = id "
+                f"WHERE namespace = ? AND state = 'running' AND updated_at > ? AND stage = {HOLDER_STAGE}",
+                [self._namespace, self._journal.now() - 3 * HEARTBEAT_INTERVAL_S],
+            )
+        return [(name, reason.decode()) for name, reason in sorted(rows)]
 
     def stream_of(self, job: JobInfo) -> StreamState:
         """Internal: like `stream`, but without reading the journal."""

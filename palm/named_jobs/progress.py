@@ -72,7 +72,7 @@ class CaughtUp(NamedTuple):
     sequence: int
     """All of the partition's messages have lower sequence numbers."""
     since: float
-    """The monotonic time at which the job reached the end."""
+    """The monotonic time at which the job reached the end, or minus infinity for a finished source of a `Merge`."""
 
 
 class JobStopped(Exception):

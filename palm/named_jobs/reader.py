@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections import deque
 from contextlib import contextmanager
@@ -10,16 +9,17 @@ from functools import partial
 from typing import Any, Iterator, Sequence
 
 from palm.core.backoff import Backoff
-from palm.errors import BadRequest, JobChanged
-from palm.named_jobs.connector import Batch, Connector, JobContext, RecordBatch, Source
+from palm.errors import JobChanged
+from palm.named_jobs.connector import Connector, JobContext, RecordBatch, Source
+from palm.named_jobs.iterable_sources import batch_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import CaughtUp, Inputs
 from palm.named_jobs.records import Chunk, Snapshot, encode_payloads, load_chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import records_of
 from palm.ports.journal import Transaction
-from palm.wire.metadata import MAX_ID_BYTES
 from palm.wire.source_record import NO_RECORD
 
 IDLE_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
@@ -62,6 +62,8 @@ class Reader:
         source, shared = self._source, self._shared
         if isinstance(source, IterableSource):
             source.start(shared, self._position, self._is_read)
+        if isinstance(source, Merge):
+            source.start(shared, self._position, context)
         if isinstance(source, Connector):
             source.open(context)
         try:
@@ -155,6 +157,8 @@ class Reader:
                 empty_reads = 0
             else:
                 self.is_stream = not isinstance(self._source, IterableSource)  # a generator's outcomes are kept
+                if isinstance(self._source, Merge):
+                    self.is_stream = self._source.is_stream
                 empty_reads += 1
                 with self._waiting_for_source():
                     shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
@@ -162,7 +166,7 @@ class Reader:
     def _read(self) -> RecordBatch | None:
         try:
             with self._waiting_for_source():
-                batch = _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+                batch = batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
             if batch is not None and batch.source_id not in ("", self._source_id):
                 self._shared.transact(partial(self._check_source_id, batch.source_id))
                 self._source_id = batch.source_id
@@ -221,6 +225,9 @@ class Reader:
         return True
 
     def _note_partitions(self, batch: RecordBatch) -> None:
+        if isinstance(self._source, Merge):
+            self._shared.partitions = self._source.partitions(CaughtUp(self._next_sequence, time.monotonic()))
+            return
         active = {record.partition for record in batch.records.values() if record.partition is not None}
         if are_at_end := dict.fromkeys(active, True) | dict(batch.partitions):
             known, now = self._shared.partitions, CaughtUp(self._next_sequence, time.monotonic())
@@ -258,35 +265,3 @@ class Reader:
             if position is not None:
                 self._source.ack(position)
             self._shared.acked = sequence
-
-
-def _batch_of(records: Any, position: Any, source: str) -> RecordBatch | None:
-    """Check and convert the value that a source's `read` has returned."""
-    if records is None:
-        return None
-    if not isinstance(records, Batch):
-        pairs = list(records.items() if isinstance(records, dict) else records)
-        if not all(isinstance(pair, tuple | list) and len(pair) == 2 for pair in pairs):
-            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
-        last = pairs[-1][0] if pairs else position
-        records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
-    try:
-        # Round-trip the position through JSON, so that it has the same types as after a restart.
-        position = json.loads(json.dumps(records.position, allow_nan=False))
-        ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
-        max_id_bytes = max((len(id.encode()) for id in ids or ()), default=0)
-    except (TypeError, ValueError) as error:
-        raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
-    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
-        raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
-    if isinstance(records, RecordBatch):
-        return RecordBatch(records.payloads, position, ids, records.records, records.partitions, records.source_id)
-    return RecordBatch(records.payloads, position, ids)
-
-
-def _text_if_bytes(id: Any) -> Any:
-    return id.decode(errors="backslashreplace") if isinstance(id, bytes) else id
-
-
-def _id_text(id: Any) -> str:
-    return str(_text_if_bytes(id)) if isinstance(id, str | bytes) else json.dumps(id, separators=(",", ":"))

@@ -21,6 +21,7 @@ from palm.named_jobs.iterable_sources import description_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
+from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
 from palm.named_jobs.pruning import prune
@@ -97,7 +98,7 @@ class NamedJobRunner:
             with confirmed_reads():
                 job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
             if job is not None and job.state == "finished":
-                if isinstance(source, IterableSource):
+                if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
                 return job
             core.run_steps(core.connect)
@@ -110,7 +111,7 @@ class NamedJobRunner:
             except CommitsLost as error:
                 self._stop(shared, claim, error)
                 # An iterator cannot go back, and a thread that is still blocked would share its source or sink.
-                if isinstance(source, IterableSource) or shared.threads.total() or self.is_cancelled:
+                if _has_iterator(source) or shared.threads.total() or self.is_cancelled:
                     raise JournalError(f"{error}: run the job again to repeat their work") from None
                 shared.warn(f"repeating some work, because {error}")
             except Exception as error:  # re-raised
@@ -270,6 +271,11 @@ class NamedJobRunner:
                 shared.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
         with shared.changed:
             shared.changed.wait_for(lambda: not shared.threads.total(), STOP_WAIT_S)
+
+
+def _has_iterator(source: Source) -> bool:
+    parts = source.sources.values() if isinstance(source, Merge) else [source]
+    return any(isinstance(part, IterableSource) for part in parts)
 
 
 def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) -> None:

@@ -11,6 +11,7 @@ from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest
 from palm.named_jobs.connector import Connector, FileConnector, Source
+from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import Inputs
 from palm.named_jobs.sender import SendOptions, send, send_each
 from palm.named_jobs.shared_state import SharedState, Value
@@ -32,6 +33,7 @@ class SenderContext:
     Attributes:
         id: The job's key in the table `palm_jobs`.
         files: The job's source, if it reads files.
+        merged: The names of the sources in their order, if the job's source is a `Merge`.
         has_deadline: Whether the job's messages have a deadline.
         send: `palm.named_jobs.sender.send` for this job.
         send_each: `palm.named_jobs.sender.send_each` for this job.
@@ -40,6 +42,7 @@ class SenderContext:
     def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions, source: Source) -> None:
         self.shared, self.id, self.route = shared, id, route
         self.files = source if isinstance(source, FileConnector) else None
+        self.merged = list(source.sources) if isinstance(source, Merge) else []
         self.has_deadline = options.deadline is not None
         self.send = partial(send, shared, options)
         self.send_each = partial(send_each, shared, options)

@@ -131,10 +131,12 @@ class SharedState:
         """A pair: the total seconds that the job has spent waiting for its source, and the monotonic time at which the
         current wait began.
         """
-        self.partitions: dict[int, CaughtUp | None] = {}
+        self.partitions: dict[Any, CaughtUp | None] = {}
         """The source's partitions, with None for each one that has unread records. It is empty if the source has none,
         and until this run has read the source. The reader replaces the dict, and never changes it.
         """
+        self.watermark_holder: Any = None
+        """The key in `partitions` that has the lowest watermark."""
         self.open_chunks: dict[int, OpenChunk] = {}
         """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}

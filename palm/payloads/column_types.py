@@ -266,3 +266,5 @@ class FunctionColumns(msgspec.Struct):
 
     payload: dict[str, Field] = {}
     result: Any = None
+    nested: dict[str, dict[str, Field]] = {}
+    """The fields of each field of the payload that is a class. The sources of a `Merge` need them."""

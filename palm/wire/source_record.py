@@ -25,6 +25,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
         is_tombstone: Whether a Kafka record has no value.
         file: The name of the file, relative to the folder in which the source's pattern begins.
         line: The line of the file on which the row begins, starting at 1. In a Parquet file, the number of the row.
+        source: In a `Merge`, the name of the source.
     """
 
     key: bytes | None = None
@@ -35,6 +36,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     is_tombstone: bool = False
     file: str | None = None
     line: int | None = None
+    source: str | None = None
 
 
 NO_RECORD = Record()

@@ -25,16 +25,17 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
+from palm.named_jobs.job_types import HOLDER_STAGE
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.ranks import Name
-from palm.named_jobs.records import escape_for_storage, pack, results_of, unpack
+from palm.named_jobs.records import escape_for_storage, pack, results_of
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable
-from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks
+from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks, describe_partition, merged_partition_of
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
@@ -48,6 +49,9 @@ STATE_OVERHEAD_BYTES = 100
 
 POLL_INTERVAL_S = 0.1
 """How often a stateless stage looks at the clock while it waits for results."""
+
+EXPLAIN_INTERVAL_S = 3.0
+"""How often a stage may store what holds its watermark back."""
 
 UPGRADE_WAIT_S = 30.0
 """How long a request is offered to other instances, which covers the replacement of one in a rolling upgrade."""
@@ -185,7 +189,7 @@ class WatermarkedStage(ABC):
         self._key = [job.id, index]
         self._reads_source = reads_source
         self._files = job.files if reads_source else None
-        self._partition_of = attrgetter("file" if self._files else "partition")
+        self._partition_of = merged_partition_of if job.merged else attrgetter("file" if self._files else "partition")
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
         self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
@@ -194,6 +198,8 @@ class WatermarkedStage(ABC):
         self._watermarks = Watermarks(NO_WATERMARK, {}, idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
+        self._explanations, self._explained_at = StateTable(job.id, HOLDER_STAGE), time.monotonic()
+        self._explanation: bytes | None = None
         job.read(self._load_watermarks)
 
     @property
@@ -211,6 +217,27 @@ class WatermarkedStage(ABC):
         # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
         partitions = self._job.shared.partitions
         self._advance_to(self._reachable(partitions, next_sequence if has_backlog() else inf))
+        if self._reads_source:
+            self._job.shared.watermark_holder = self._watermarks.holder
+        if time.monotonic() - self._explained_at >= EXPLAIN_INTERVAL_S:
+            self._explain(self._watermarks.holder)
+
+    def _explain(self, holder: Any) -> None:
+        """Store what holds the watermark back, for `palm why`."""
+        explanation, self._explained_at = None, time.monotonic()
+        if holder is not None and self.is_held_back:
+            state = (
+                "has not been read to its end" if self._job.shared.partitions.get(holder) is None else "is not idle yet"
+            )
+            text = (
+                f"the watermark of {self._job.route[self.index]} waits for {describe_partition(holder)}, which {state}"
+            )
+            explanation = escape_for_storage(text).encode()
+        if explanation != self._explanation:
+            self._explanation = explanation
+            self._job.shared.record(
+                Progress(write=partial(self._explanations.save, rows=[(self.index, b"", explanation)]))
+            )
 
     def apply_reset(self) -> None:
         """Move the watermark back if `StreamState.reset_watermark` has asked for it."""
@@ -249,7 +276,9 @@ class WatermarkedStage(ABC):
         for watermark, partitions, reopened_until in tx.execute(query, self._key):
             self._watermarks.combined = watermark
             if partitions is not None:  # release 0.3.0 stored only the first column
-                self._watermarks.by_partition, self._reopened_until = dict(unpack(partitions)), reopened_until
+                pairs = msgspec.msgpack.decode(partitions, type=list[tuple[int | str | tuple[Any, ...] | None, int]])
+                self._watermarks.by_partition, self._reopened_until = dict(pairs), reopened_until
+        self._explanation = self._explanations.load(tx, [(self.index, b"")]).get((self.index, b""))
 
     def _save_watermarks(self) -> Callable[[Transaction], None]:
         """Return a write that stores the watermarks as they are now."""

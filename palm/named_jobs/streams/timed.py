@@ -127,6 +127,7 @@ class TimedStage(WatermarkedStage):
         watermarks, summary, retrying = self._watermarks, self._summary, self._job.shared.retrying
         by_partition, combined, entries = watermarks.by_partition, watermarks.combined, []
         times_us = [events.times_us[index] for index in indexes]
+        source_indexes: dict[Any, int] = {name: index for index, name in enumerate(self._job.merged)}
         clock_limit_us, may_advance = self._horizon.judge(times_us, watermarks.highest, time.time())
         for index, id, time_us in zip(indexes, events.ids_at(indexes), times_us, strict=True):
             record, sequence = events.records[index], events.sequences[index]
@@ -138,7 +139,9 @@ class TimedStage(WatermarkedStage):
                 watermarks.start_file(partition)
             own = by_partition.get(partition, NO_WATERMARK)
             summary.arrivals += 1
-            order = _pack_order(EVENT, 0, (record.partition or 0) + 2**63, summary.arrivals)
+            order = _pack_order(
+                EVENT, source_indexes.get(record.source, 0), (record.partition or 0) + 2**63, summary.arrivals
+            )
             if sequence in retrying or events.counted[index] is not None:
                 if time_us < combined:
                     time_us, order = combined, RETRY + order

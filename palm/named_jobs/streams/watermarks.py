@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Iterable, Mapping
 
 from palm.named_jobs.progress import CaughtUp
+from palm.wire.source_record import Record
 
 NO_WATERMARK = -(2**63)
 
@@ -12,6 +13,18 @@ PARTITION_IDLE_S = 5.0
 """How long a partition that has been read to its end holds the stream back, if the window has no `idle` or the
 partition has never had an event. It covers the time for which producers and brokers batch records.
 """
+
+
+def merged_partition_of(record: Record) -> tuple[str, int | str | None] | None:
+    """Return the partition of a `Merge` to which an event belongs."""
+    return None if record.source is None else (record.source, record.partition if record.file is None else record.file)
+
+
+def describe_partition(partition: Any) -> str:
+    if isinstance(partition, tuple):
+        source, inner = partition
+        return f"the source {source}" if inner is None else f"{describe_partition(inner)} of the source {source}"
+    return f"the file {partition}" if isinstance(partition, str) else f"partition {partition}"
 
 
 class Watermarks:
@@ -25,9 +38,12 @@ class Watermarks:
     current file is kept, and only that of the last file closes windows.
     """
 
-    def __init__(self, combined: int, by_partition: dict[int | str | None, int], idle_s: float | None) -> None:
+    def __init__(self, combined: int, by_partition: dict[Any, int], idle_s: float | None) -> None:
         self.combined = combined
         self.by_partition = by_partition
+        self.holder: Any = None
+        """The partition or file that has last limited `combined`, if any."""
+        self._finished: set[Any] = set()
         self._idle_s = idle_s or PARTITION_IDLE_S
         self._last_event_at = self._woke_at = float("-inf")
         self._quiet_since: dict[int | None, float] = {}
@@ -70,15 +86,17 @@ class Watermarks:
         """
         if not partitions:  # the source has none, or this run has not read the source yet
             return self.combined if self.has_partitions else self.highest
-        holding = [
-            self.by_partition.get(partition, NO_WATERMARK)
+        holding = {
+            partition: self.by_partition.get(partition, NO_WATERMARK)
             for partition, caught_up in partitions.items()
             if not self._is_idle(partition, caught_up, processed, now)
-        ]
-        return max(self.combined, min(holding, default=self.highest))
+        }
+        self.holder = min(holding, key=holding.__getitem__, default=None)
+        return max(self.combined, holding.get(self.holder, self.highest))
 
     def reachable_in_files(self, last_file: str) -> int:
         """Like `reachable`. Until the last file is read, a file may follow that covers the same hours."""
+        self.holder = last_file
         return max(self.combined, self.by_partition.get(last_file, NO_WATERMARK))
 
     def reset(self, watermark: int) -> None:
@@ -86,6 +104,10 @@ class Watermarks:
         self.by_partition = {partition: min(own, watermark) for partition, own in self.by_partition.items()}
 
     def _is_idle(self, partition: int, caught_up: CaughtUp | None, processed: float, now: float) -> bool:
+        if caught_up is not None and caught_up.since == float("-inf") and caught_up.sequence <= processed:
+            self._finished.add(partition)
+        if partition in self._finished:
+            return True
         if caught_up is not None:
             self._quiet_since.setdefault(partition, caught_up.since)
             self._awaited_ends.setdefault(partition, caught_up.sequence)

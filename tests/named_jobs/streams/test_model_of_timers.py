@@ -120,6 +120,9 @@ class Plain(palm.RegisteredServer):
     def same(self, value: dict) -> dict:
         return value
 
+    def unwrap(self, merged: dict) -> dict:
+        return merged[self.message.record.source]
+
 
 class Topic:
     """A source whose partitions are never read to their ends, so that none is idle, and a sink."""
@@ -144,6 +147,20 @@ class Topic:
     def write(self, output: palm.Output) -> None:
         for id, payload in output:
             assert self.results.setdefault(id, json.loads(payload)) == json.loads(payload), "an id has two results"
+
+
+class Partition(Topic):
+    """One partition of a topic as a source of its own."""
+
+    def __init__(self, topic: Topic, number: int) -> None:
+        super().__init__([event for event in topic.events if event["partition"] == number], topic.batch_size)
+        self._topic = topic
+
+    def read(self, position: int | None) -> RecordBatch | None:
+        topic = self._topic
+        self.offered = sum(event in self.events for event in topic.events[: topic.offered])
+        self.offered += topic.offered > len(topic.events)
+        return super().read(position)
 
 
 def generate_events(rng: Random, partition_count: int) -> list[dict]:
@@ -175,16 +192,15 @@ def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:
     assert list(topic.results.values()) == judge.results
     stream = supervisor.jobs.stream("job")
     failed: list[Any] = list(stream.failed_events())
-    assert [one.sequence for one in failed if isinstance(one.error, LateEvent)] == list(
-        map(topic.events.index, judge.late)
-    )
+    late = [json.loads(one.payload) for one in failed if isinstance(one.error, LateEvent)]
+    assert sorted(late, key=topic.events.index) == judge.late
     assert sorted(
         re.findall(r"ValueError: (\S+)", str(one.error))[0] for one in failed if one.sequence is None
     ) == sorted(judge.failed)
     assert has_rested
 
 
-@pytest.mark.reaches("an event fails", "a timer fails", "a timer is due at once")
+@pytest.mark.reaches("an event fails", "a timer fails", "a timer is due at once", "sources are merged")
 @random_examples(8)
 def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
     with small_simulation(rng := Random(seed)) as sim:
@@ -193,7 +209,16 @@ def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
         sim.serve(Plain)
         route = rng.choice([["timed.add"], ["timed.add", "plain.same"], ["plain.same", "timed.add"]])
         topic = Topic(generate_events(rng, rng.choice([1, 2])), rng.choice([1, 4, 30]))
-        supervisor = Supervisor(sim, "job", lambda client: client.run("job", topic, route, into=topic, keep=1000))
+        is_merged = topic.events[1]["partition"] and rng.random() < 0.7
+
+        def run(client: Any) -> Any:
+            if not is_merged:
+                return client.run("job", topic, route, into=topic, keep=1000)
+            reach("sources are merged")
+            sources = {name: Partition(topic, number) for number, name in enumerate(["zero", "one"])}
+            return client.run("job", palm.Merge(**sources), ["plain.unwrap", *route], into=topic, keep=1000)
+
+        supervisor = Supervisor(sim, "job", run)
         supervisor.start()
         for topic.offered in rng.randint(2, 29), 31:
             supervisor.faults = [generate_fault(rng) for _ in range(rng.randint(0, 2))]

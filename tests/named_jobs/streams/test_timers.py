@@ -232,12 +232,22 @@ def test_keyed_server_cannot_continue_a_job_with_timers():
             sim.client().run("job", source, "alarms.set")
 
 
-def test_instance_that_is_still_keyed_fails_no_event():
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_instance_that_is_still_keyed_fails_no_event(is_upgraded):
+    def replace_server(server):
+        sim.crash("alarms[0]")
+        sim.serve(server, name="alarms")
+
     source = Schedule([(n, [str(n), n]) for n in range(10)])
     with simulate(EventAlarms, name="alarms") as sim:
-        sim.at(1, lambda: sim.serve(Keyed, name="alarms"))
-        run = sim.client().run("job", source, "alarms.set")
-        assert results(run) == [[str(n), n + 10] for n in range(10)]
+        client = sim.client()
+        sim.at(1, lambda: replace_server(Keyed))
+        sim.at(25 if is_upgraded else 100, lambda: replace_server(EventAlarms))
+        if not is_upgraded:
+            with pytest.raises(BadRequest, match="has instances that are not"):
+                client.run("job", source, "alarms.set")
+            sim.run(100)
+        assert results(client.run("job", source, "alarms.set")) == [[str(n), n + 10] for n in range(10)]
 
 
 def test_older_client_is_refused_before_it_reads():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import types
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any, get_origin
+from typing import Any, get_origin, get_type_hints
 
 import msgspec
 
@@ -45,7 +45,7 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         payload = payload._replace(type=[*parameters, None, None][1])
         result = result._replace(type=state_and_result_hints(returned, name)[1])
     fields = fields_of_hint(payload.type) if is_json(*payload) else {}
-    if options_of(signature.receiver).rpc:
+    if is_rpc := options_of(signature.receiver).rpc:
         rpc = parameters_of(signature.receiver, name)
         fields = {
             key: field_of_hint(hint)._replace(has_default=key not in rpc.required) for key, hint in rpc.hints.items()
@@ -63,7 +63,18 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
         key = key if key in _KEY_TYPES else None
         result_type = {"key": key, "start": "double", "end": "double", "value": result_type}
-    return {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
+    columns = {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
+    if names := [name for name, field in fields.items() if isinstance(field.type, dict)]:
+        hints = parameters_of(signature.receiver, name).hints if is_rpc else _field_hints(payload.type)
+        columns["nested"] = {one: fields_of_hint(hints[one]) for one in names if one in hints}
+    return columns
+
+
+def _field_hints(hint: Any) -> dict[str, Any]:
+    try:
+        return get_type_hints(unwrap_hint(remove_from_union(hint, types.NoneType)))
+    except (NameError, TypeError):  # it is not a class, or its hints cannot be resolved
+        return {}
 
 
 def _describe(route: str, signature: Signature) -> Json:

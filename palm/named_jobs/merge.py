@@ -1,0 +1,294 @@
+"""`Merge`, a source that reads several others, each on a thread of its own.
+
+Each thread keeps one batch ready, and `read` takes the batch of one source at a time. The position has a `_Place` for
+each source. A partition of the merge is a pair of a source's name and that source's partition or file, if it has any.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from palm.core.backoff import Backoff
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.errors import BadRequest, JobChanged
+from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
+from palm.named_jobs.iterable_sources import batch_of, description_of, source_of
+from palm.named_jobs.iterator_source import IterableSource
+from palm.named_jobs.progress import CaughtUp
+from palm.named_jobs.records import BYTES, Snapshot, encode_payloads
+from palm.named_jobs.row_values import json_value
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import ColumnType, kind_of
+from palm.payloads.declared import StringForm
+from palm.wire.source_record import NO_RECORD
+
+if TYPE_CHECKING:
+    from palm.named_jobs.shared_state import SharedState
+
+MAX_PAUSE_S = 1.0
+"""How long the other sources wait for the one that holds the watermark, whose records may never reach the stage."""
+
+EMPTY_READ_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
+
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+class Merge(Connector):
+    """A source that reads several sources in one named job. A payload of the source `ride` becomes `{"ride": payload}`.
+
+    Each source keeps its order, and has its own watermarks. The merge is finished once all its sources are. Message ids
+    begin with the source's name and a colon, and `self.message.record.source` has the name too.
+
+    Args:
+        **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in
+            the order of these arguments.
+
+    Raises:
+        BadRequest: There is no source, or one is a `Merge` or is given twice.
+
+    Example:
+        client.run("paid", Merge(ride=Kafka("kafka:9092", "rides"), fare=Files("fares.csv")), "rides.join")
+    """
+
+    def __init__(self, /, **sources: Any) -> None:
+        self.sources = {name: source_of(source) for name, source in sources.items()}
+        readers = [id(source) for source in self.sources.values() if not isinstance(source, Merge)]
+        if not sources or len(set(readers)) < len(sources):
+            raise BadRequest("Merge needs different sources that are not merges, as in Merge(ride=rides, fare=fares)")
+        self._feeds: list[_Feed] = []
+
+    def describe(self) -> str:
+        """Internal: identify the sources and their order."""
+        return f"Merge({', '.join(f'{name}={description_of(source)}' for name, source in self.sources.items())})"
+
+    @property
+    def is_stream(self) -> bool:
+        """Internal: whether a source has had to wait for new records."""
+        return any(feed.is_stream for feed in self._feeds)
+
+    def start(self, shared: SharedState, position: Any, job: JobContext) -> None:
+        """Internal: start a thread for each source."""
+        self._shared = shared
+        self._feeds = [
+            _Feed(shared, name, source, _Place(*(position or {}).get(name, ())), job)
+            for name, source in self.sources.items()
+        ]
+        for feed in self._feeds:
+            shared.spawn("iterator", feed.run)
+
+    def check_finished(self, position: Any) -> None:
+        """Internal: raise JobChanged if an iterator does not have the items that the finished job has read."""
+        for name, source in self.sources.items():
+            if isinstance(source, IterableSource):
+                source.check_finished(_Place(*position[name]).position)
+
+    def read(self, position: Any) -> RecordBatch | None:
+        """Internal: return the next batch of one of the sources."""
+        shared, feeds = self._shared, self._feeds
+        if all(feed.taken.is_finished for feed in feeds):
+            return None
+        with shared.changed:
+            for feed in feeds:
+                feed.is_wanted = True
+            shared.changed.notify_all()
+            shared.wait(self._next_feed, MAX_PAUSE_S / 10)
+            feed = self._next_feed()
+            batch = RecordBatch((), None) if feed is None else feed.take()
+            shared.changed.notify_all()
+        if batch.payloads:
+            shared.types.add_fields({one.name: one.types.source for one in feeds})
+        return RecordBatch(batch.payloads, {one.name: one.taken for one in feeds}, batch.ids, batch.records)
+
+    def _next_feed(self) -> _Feed | None:
+        """Prefer the source that holds the watermark, because the events of the others would only have to wait."""
+        holder, now = self._shared.watermark_holder, time.monotonic()
+        lagging = next((feed for feed in self._feeds if holder in feed.unread_partitions), None)
+        ready = [
+            feed
+            for feed in self._feeds
+            if feed.ready is not None
+            and (lagging in (None, feed) or not feed.has_records or now - feed.taken_at >= MAX_PAUSE_S)
+        ]
+        return min(ready, key=lambda feed: feed.taken_at, default=None)
+
+    def partitions(self, now: CaughtUp) -> dict[Any, CaughtUp | None]:
+        """Internal: return `SharedState.partitions`, given the number of messages so far and the time."""
+        return {key: caught_up for feed in self._feeds for key, caught_up in feed.partitions(now).items()}
+
+    def ack(self, position: Any) -> None:
+        """Internal: have each source's thread acknowledge its position."""
+        with self._shared.changed:
+            for feed in self._feeds:
+                feed.ackable = _Place(*position[feed.name]).position
+            self._shared.changed.notify_all()
+
+    def close(self) -> None:
+        """Internal: have each source's thread close its source."""
+        with self._shared.changed:
+            for feed in self._feeds:
+                feed.is_closing = True
+            self._shared.changed.notify_all()
+
+
+class _Place(NamedTuple):
+    """How far one source has been read. The journal stores it as an array."""
+
+    position: Any = None
+    record_count: int = 0
+    source_id: str = ""
+    is_finished: bool = False
+
+
+class _Feed:
+    """One source of a merge. `run` is its thread, and the other methods are for the reader's."""
+
+    def __init__(self, shared: SharedState, name: str, source: Source, place: _Place, job: JobContext) -> None:
+        self.name, self.taken, self.taken_at = name, place, -inf
+        self.ready: RecordBatch | Exception | None = None
+        """The next batch, whose position is a `_Place`."""
+        self.ackable: Any = None
+        self.is_wanted = self.is_closing = self.is_stream = False
+        self._shared, self._source, self._place = shared, source, place
+        self.types = shared.types.of_field(name)
+        self._job = job._replace(types=self.types)
+        self._acked: Any = None
+        self._partitions: dict[Any, CaughtUp | None] = {(name, None): None}
+        self._unnoted: RecordBatch | None = None
+
+    @property
+    def has_records(self) -> bool:
+        return isinstance(self.ready, RecordBatch) and len(self.ready.payloads) > 0
+
+    @property
+    def unread_partitions(self) -> list[Any]:
+        """The partitions that were not read to their end, or have records in the batch that is waiting."""
+        unread = [key for key, caught_up in self._partitions.items() if caught_up is None]
+        waiting = self._partitions_in(self.ready) if isinstance(self.ready, RecordBatch) else set()
+        return [*unread, *waiting.intersection(self._partitions)]
+
+    def _partitions_in(self, batch: RecordBatch) -> set[Any]:
+        return {(self.name, record.partition) for record in batch.records.values()}
+
+    def take(self) -> RecordBatch:
+        if isinstance(self.ready, Exception):
+            raise self.ready
+        assert self.ready is not None, "the batch is ready"
+        batch = self._unnoted = self.ready
+        self.ready, self.taken, self.taken_at = None, batch.position, time.monotonic()
+        return batch
+
+    def partitions(self, now: CaughtUp) -> dict[Any, CaughtUp | None]:
+        batch, self._unnoted, known = self._unnoted, None, self._partitions
+        if self.taken.is_finished:
+            finished = now._replace(since=-inf)
+            self._partitions = {key: old if old and old.since == -inf else finished for key, old in known.items()}
+        elif batch is not None:
+            active = self._partitions_in(batch)
+            are_at_end = {(self.name, partition): is_at_end for partition, is_at_end in self._ends_in(batch).items()}
+            self._partitions = {key: old for key, old in known.items() if key[1] is not None} | {
+                key: (key not in active and known.get(key) or now) if is_at_end else None
+                for key, is_at_end in are_at_end.items()
+            }
+        return self._partitions | dict.fromkeys(self.unread_partitions)  # a source that is paused is not idle
+
+    def _ends_in(self, batch: RecordBatch) -> dict[Any, bool]:
+        """Return whether each partition has been read to its end. Of several files, the last holds the watermark."""
+        if isinstance(self._source, FileConnector):
+            return {self._source.last_file: False}
+        named = {record.partition: True for record in batch.records.values() if record.partition is not None}
+        if named or batch.partitions or (self.name, None) not in self._partitions:
+            return named | dict(batch.partitions)
+        return {None: not batch.payloads}
+
+    # -- the source's thread ------------------------------------------------------------------------------------------
+
+    def run(self) -> None:
+        shared, source, empty_reads = self._shared, self._source, 0
+        if isinstance(source, IterableSource):
+            source.start(shared, self._place.position, self._place.is_finished)
+        if isinstance(source, Connector):
+            source.open(self._job)
+        try:
+            while True:
+                shared.wait(lambda: self._is_interrupted() or self._can_read())
+                is_last = self.is_closing  # read first, because the last acknowledgement comes before it
+                if self.ackable != self._acked:
+                    self._acked = self.ackable
+                    source.ack(self._acked)
+                if is_last:
+                    return
+                if self._can_read():
+                    empty_reads = 0 if self._fetch() else empty_reads + 1
+                if empty_reads:
+                    shared.wait(self._is_interrupted, EMPTY_READ_BACKOFF.delay_ns(empty_reads) / 1e9)
+        finally:
+            if isinstance(source, Connector):
+                source.close()
+
+    def _is_interrupted(self) -> bool:
+        return self.is_closing or self.ackable != self._acked
+
+    def _can_read(self) -> bool:
+        return self.is_wanted and self.ready is None and not self._place.is_finished
+
+    def _fetch(self) -> bool:
+        """Make the next batch ready. Returns False if the source had nothing new."""
+        before = self._place
+        ready: RecordBatch | Exception
+        try:
+            ready = self._read()
+        except Exception as error:  # raised by `take`, after which the job finishes the records that it has
+            ready = error
+        with self._shared.changed:
+            self.ready = ready
+            self._shared.changed.notify_all()
+        self.is_stream |= self._place == before and not isinstance(self._source, IterableSource)
+        return self._place != before
+
+    def _read(self) -> RecordBatch:
+        name, place = self.name, self._place
+        batch = batch_of(self._source.read(place.position), place.position, type(self._source).__name__)
+        if batch is None:
+            self._place = place._replace(is_finished=True)
+            return RecordBatch((), self._place)
+        if place.source_id and batch.source_id not in ("", place.source_id):
+            raise JobChanged(f"its source {name} was deleted and created again, so its position is void")
+        stop = place.record_count + len(batch.payloads)
+        self._place = _Place(batch.position, stop, batch.source_id or place.source_id)
+        ids = batch.ids or [f"{self._shared.prefix}{number}" for number in range(place.record_count, stop)]
+        records = {0: NO_RECORD} | dict(batch.records) if batch.payloads else {}
+        records = {index: replace(record, source=name) for index, record in records.items()}
+        return RecordBatch(self._wrap(batch), self._place, [f"{name}:{id}" for id in ids], records, batch.partitions)
+
+    def _wrap(self, batch: RecordBatch) -> list[bytes | Unreadable]:
+        payloads, codes, reasons = encode_payloads(batch.payloads, PAYLOAD_CEILING_BYTES)
+        if self._job.sinks:
+            self.types.add_values([one.value if type(one) is Snapshot else one for one in batch.payloads])
+        hint = (self._shared.types.payload() or {}).get(self.name)
+        wrap = partial(_as_field, msgspec.json.encode(self.name), hint and hint.type)
+        return [
+            Unreadable(reasons[index], payload) if index in reasons else wrap(payload, code)
+            for index, (payload, code) in enumerate(zip(payloads, codes, strict=True))
+        ]
+
+
+def _as_field(name: bytes, hint: ColumnType, payload: bytes, type_code: str) -> bytes | Unreadable:
+    """Return a JSON object with one field. Unless the hint says otherwise, bytes are JSON if valid, or else text."""
+    try:
+        if type_code == BYTES and kind_of(hint) == "binary":
+            return b"{%b:%b}" % (name, msgspec.json.encode(json_value(payload, hint)))
+        if type_code != StringForm.TEXT and (type_code, hint) != (BYTES, "string"):
+            with suppress(ValueError, RecursionError):
+                return b"{%b:%b}" % (name, _check_json(payload))
+        return b"{%b:%b}" % (name, msgspec.json.encode(payload.decode()))
+    except ValueError:
+        return Unreadable(
+            f"the record is neither JSON nor text: give the field {name.decode()} the hint bytes", payload
+        )
