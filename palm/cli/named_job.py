@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
 
 _FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
-_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database", "direct")
+_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database", "direct", "standby")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -45,6 +45,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help="let the workers read --in and write --out, which needs `palm run --allow-files`",
     )
     group.add_argument(
+        "--standby", action="store_const", const=True, help="wait while another process runs the job, then take over"
+    )
+    group.add_argument(
         "--format",
         choices=["csv", "jsonl", "parquet", "lines", "whole"],
         help="format of the input files (default: by suffix, and otherwise lines)",
@@ -52,6 +55,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--chunk", type=int, metavar="N", help="send up to N records in each message, as a small file")
     group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
+    group.add_argument("--s", dest="skip_lines", type=int, help=argparse.SUPPRESS)  # an abbreviation
     group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
     group.add_argument(
         "--quoting", action=argparse.BooleanOptionalAction, help="let quote marks enclose CSV cells (default: detected)"
@@ -84,7 +88,15 @@ def run(args: argparse.Namespace) -> int:
     try:
         with open_client(args, wait=args.wait) as client, _showing("merge"), _showing("progress"):
             route, headers = stages(args.route), dict(args.headers)
-            finished = client.run(args.name, source, route, into=sinks, headers=headers, direct=bool(args.direct))
+            finished = client.run(
+                args.name,
+                source,
+                route,
+                into=sinks,
+                headers=headers,
+                direct=bool(args.direct),
+                standby=bool(args.standby),
+            )
         _report(args, finished, prints_results=not (sinks or args.direct))
         return int(finished.ledger.delivered < finished.ledger.sent or any(finished.failures()))
     except KeyboardInterrupt:

@@ -225,6 +225,9 @@ class Connector:
         """
         return False
 
+    def check_wanted(self) -> None:
+        """Internal: raise if a standby is no longer to wait for this source's job. The source is not open."""
+
     def finish(self) -> None:
         """Complete a sink after its last write, for example by merging files.
 

@@ -100,6 +100,7 @@ class RunRequest:
         keep: float | None,
         options: SendOptions,
         direct: Callable[[Any, Route, Sequence[Sink]], Source] | None = None,
+        standby: bool = False,
     ) -> None:
         """`direct` returns the source of a direct job, given the source, route and sinks of an ordinary one."""
         if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
@@ -115,7 +116,9 @@ class RunRequest:
         if self.returns is not None:
             ResultDecoder(self.returns)  # checks the type
         keep_s = keep if keep == float("inf") else check_seconds("keep", keep)
-        self.spec = JobSpec(name=name, source=source, route=route, sinks=sinks, options=options, keep_s=keep_s)
+        self.spec = JobSpec(
+            name=name, source=source, route=route, sinks=sinks, options=options, keep_s=keep_s, is_standby=standby
+        )
         self._core = core
         self._runner: NamedJobRunner | None = None
 

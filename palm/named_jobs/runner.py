@@ -31,6 +31,7 @@ from palm.named_jobs.reduction import ReductionSender
 from palm.named_jobs.sender import SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext, SplitSource
 from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
+from palm.named_jobs.standby import Standby
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.named_jobs.waiting_results import WaitingResults
@@ -63,6 +64,7 @@ class JobSpec:
     sinks: Sequence[Sink]
     options: SendOptions
     keep_s: float | None
+    is_standby: bool = False
 
 
 class NamedJobRunner:
@@ -93,7 +95,9 @@ class NamedJobRunner:
 
     def _run_until_finished(self) -> JobInfo:
         core, source = self._core, self._spec.source
-        while True:  # repeats if commits were lost, or failures were queued for a retry after the source had ended
+        standby, owner = Standby(core, self._spec.name, self._check_standby) if self._spec.is_standby else None, ""
+        # Repeats if commits were lost, failures were queued after the source had ended, or a standby has to wait again.
+        while True:
             shared = SharedState(core, self._spec.name)
             with confirmed_reads():
                 job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
@@ -102,7 +106,14 @@ class NamedJobRunner:
                     source.check_finished(position)
                 return job
             core.run_steps(core.connect)
-            claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
+            last_commit = None
+            if standby is not None and (last_commit := standby.wait(owner)) is None:
+                continue
+            owner = os.urandom(8).hex()
+            if (claim := shared.transact(partial(self._claim, shared, owner, last_commit))) is None:
+                continue
+            if standby is not None:
+                standby.token = claim.job.token
             shared.prefix, shared.claimed = claim.job.prefix, (claim.job.id, claim.job.token)
             shared.owner = claim.owner
             try:
@@ -116,7 +127,19 @@ class NamedJobRunner:
                 shared.warn(f"repeating some work, because {error}")
             except Exception as error:  # re-raised
                 self._stop(shared, claim, error)
-                raise
+                if standby is None or not isinstance(error, JobTakenOver) or _has_iterator(source):
+                    raise
+                while shared.threads.total():  # a thread that is still blocked would share its source or sink
+                    self._check_standby()
+                    time.sleep(STOP_CHECK_INTERVAL_S)
+
+    def _check_standby(self) -> None:
+        if self._core.is_closed:
+            raise client_closed_error()
+        if self.is_cancelled:
+            raise JobStopped("interrupted")
+        if isinstance(self._spec.source, Connector):
+            self._spec.source.check_wanted()
 
     # -- claiming the job ---------------------------------------------------------------------------------------------
 
@@ -145,20 +168,25 @@ class NamedJobRunner:
         [(position,)] = tx.execute("SELECT position FROM palm_jobs WHERE id = ?", [job.id])
         return None if changes else job, json.loads(position)
 
-    def _claim(self, shared: SharedState, owner: str, tx: Transaction) -> Claim:
+    def _claim(self, shared: SharedState, owner: str, last_commit: int | None, tx: Transaction) -> Claim | None:
+        """Take the job over. With `last_commit`, return None instead if any process has claimed or committed since."""
         key, now = [self._core.namespace, self._spec.name], time.time()
+        condition = ""
+        if last_commit is not None:  # the owner is the same if an attempt has succeeded without a reply
+            condition = f"WHERE palm_jobs.commits = {last_commit:d} OR palm_jobs.owner = excluded.owner "
         insert = partial(
             tx.execute,
             "INSERT INTO palm_jobs "
             "(namespace, name, token, source, route, sinks, owner, state, created_at, updated_at) "
             "VALUES (?, ?, ?, ?, ?, ?, ?, 'running', ?, ?) ON CONFLICT (namespace, name) DO UPDATE "
             "SET owner = excluded.owner, state = 'running', error = '', updated_at = excluded.updated_at "
-            "RETURNING is_read, commits, retries, acked",
+            f"{condition}RETURNING is_read, commits, retries, acked",
             [*key, owner[:8], self._source, json.dumps(self._spec.route), json.dumps(self._sinks), owner, now, now],
         )
         # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
         # ones.
-        row = insert()
+        if not (row := insert()):
+            return None
         job, position = self._find_job(tx)
         if job is None:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)

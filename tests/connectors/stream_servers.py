@@ -9,11 +9,13 @@ from decimal import Decimal
 from pathlib import Path
 
 import palm
-from palm import Kafka, KeyedServer, Window, WindowedServer  # noqa: F401  # the examples use them
+from palm import Kafka, KeyedServer, TimedServer, Window, WindowedServer  # noqa: F401  # the examples use them
 
 DOCS = Path(__file__).parents[2] / "docs"
 
 exec(re.search(r"```python\n(.*?)\nclicks = ", (DOCS / "streams.md").read_text(), re.DOTALL)[1])
+exec(re.search(r"```python\n(@dataclass\nclass Trip:.*?)\nrides, ", (DOCS / "streams.md").read_text(), re.DOTALL)[1])
+Trips.idle = 1000  # noqa: F821  # it is in the example. No topic may become idle on a slow machine.
 exec(re.search(r"```py\n(class Relay.*?)```", (DOCS / "sources-and-sinks.md").read_text(), re.DOTALL)[1])
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -477,3 +479,46 @@ def test_the_simulator_says_what_to_use_instead() -> None:
     with pytest.raises(HarnessError, match="Kafka is not simulated: .* a list of payloads"), Simulation() as sim:
         sim.serve(Letters, name="letters")
         sim.client().run("job", Kafka(f"127.0.0.1:{free_ports(1)[0]}", "clicks"), "letters.echo")
+
+
+JOIN_TOPICS = """
+import sys, palm
+etcd, journal, servers, rides, fares = sys.argv[1:]
+source = palm.Merge(ride=palm.Kafka(servers, rides), fare=palm.Kafka(servers, fares))
+palm.Client(etcd, journal=journal).run("trips", source, "trips.join", into=palm.Table("trips"), standby=True)
+"""
+
+
+@pytest.mark.long
+def test_standby_continues_a_join_of_two_topics_after_a_kill(
+    broker: Broker, letters: Cluster, postgres_url: str
+) -> None:
+    def halves(ids: range) -> list[bytes | None]:
+        return [json.dumps({"id": id, "at": id}).encode() for id in ids]
+
+    def start() -> subprocess.Popen:
+        arguments = [letters.endpoint, postgres_url, broker.servers, rides, fares]
+        return subprocess.Popen([sys.executable, "-c", JOIN_TOPICS, *arguments])
+
+    def wait_for_trips(count: int) -> None:
+        def joined() -> list[int]:
+            outcomes = jobs.outcomes("trips", returns=dict) if jobs.list() else ()
+            return [trip["ride"]["id"] for outcome in outcomes for trip in outcome.results]
+
+        wait_until(lambda: joined() == list(range(count)), 120, lambda: str(joined()), 0.5)
+
+    letters.serve(script=f"{stream_servers.__file__}:Trips")
+    rides, fares = broker.topic(halves(range(0, 22, 2)), halves(range(1, 22, 2))), broker.topic(halves(range(11)))
+    with Client(letters.endpoint, journal=postgres_url) as client:
+        jobs, replicas = client.named_jobs, [start()]
+        try:
+            wait_for_trips(10)
+            replicas.append(start())
+            replicas[0].kill()
+            broker.append(fares, 0, halves(range(11, 21)))
+            wait_for_trips(20)
+            assert jobs.stream("trips").late == 0
+        finally:
+            for replica in replicas:
+                replica.kill()
+                replica.wait()

@@ -125,7 +125,15 @@ class Kafka(Connector):
         return RECORD_PREFIX + msgspec.msgpack.encode(record)
 
     def run_partitions(
-        self, client: Client, name: str, route: RouteText, *, into: Any = None, worker: int = 0, workers: int = 1
+        self,
+        client: Client,
+        name: str,
+        route: RouteText,
+        *,
+        into: Any = None,
+        worker: int = 0,
+        workers: int = 1,
+        standby: bool = False,
     ) -> list[Any]:
         """Run one named job for each partition, called `NAME-0`, `NAME-1` and so on, until all have finished.
 
@@ -141,6 +149,7 @@ class Kafka(Connector):
             worker: The number of this process, starting at 0. The process runs every partition with `partition %
                 workers == worker`.
             workers: The number of processes that share the topic.
+            standby: As for `Client.run`, for each job.
 
         Returns:
             The result of `Client.run` for each job of this process, in the order of the partitions.
@@ -168,7 +177,7 @@ class Kafka(Connector):
                 del config[OFFSET_RESET]  # all records of an added partition are new
             source = copy.copy(self)
             source._topic, source._stopping = replace(self._topic, partition=number, user_config=config), stopping
-            return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)))
+            return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)), standby=standby)
 
         # Imported late, because it imports `queue`, which a user's file of that name would hide.
         from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
@@ -218,10 +227,14 @@ class Kafka(Connector):
 
     def read(self, position: Any) -> Batch | None:
         """Internal: return the next batch of records after the offsets in `position`."""
-        if self._stopping is not None and self._stopping.is_set():
-            raise ConnectorError("the job of another partition has stopped")
+        self.check_wanted()
         with self._topic.translating_errors():
             return self._open_source().read(position)
+
+    def check_wanted(self) -> None:
+        """Internal: raise if `run_partitions` is stopping its jobs."""
+        if self._stopping is not None and self._stopping.is_set():
+            raise ConnectorError("the job of another partition has stopped")
 
     def ack(self, position: Any) -> None:
         """Internal: commit offsets to the consumer group. A failed commit is harmless, because the journal also stores
