@@ -99,8 +99,8 @@ class Merge(Connector):
                 feed.is_wanted = True
             shared.changed.notify_all()
             shared.wait(self._next_feed, MAX_PAUSE_S / 10)
-            feed = self._next_feed()
-            batch = RecordBatch((), None) if feed is None else feed.take()
+            chosen = self._next_feed()
+            batch = RecordBatch((), None) if chosen is None else chosen.take()
             shared.changed.notify_all()
         if batch.payloads:
             shared.types.add_fields({one.name: one.types.source for one in feeds})

@@ -35,7 +35,7 @@ class Client(Protocol):
     @property
     def named_jobs(self) -> NamedJobs: ...
 
-    def run(self, name: str, source: Any, route: RouteText, *, into: Any) -> Run: ...
+    def run(self, name: str, source: Any, route: RouteText, *, into: Any, standby: bool = False) -> Run: ...
 
 
 class Kafka(Connector):
@@ -177,7 +177,8 @@ class Kafka(Connector):
                 del config[OFFSET_RESET]  # all records of an added partition are new
             source = copy.copy(self)
             source._topic, source._stopping = replace(self._topic, partition=number, user_config=config), stopping
-            return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)), standby=standby)
+            options = {"standby": True} if standby else {}  # a subclass's `run` may not know it
+            return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)), **options)
 
         # Imported late, because it imports `queue`, which a user's file of that name would hide.
         from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait

@@ -479,10 +479,11 @@ class _StatefulServer:
 
     def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.table = StateTable(job.id, index)
+        self.needs_times = False
+        """Whether the server is a `TimedServer` with `time`, so that keys without times come from another class."""
         self._job = job
         self._index = index
         self._takes = description.takes
-        self._needs_times = description.timers is not None and description.timers[2]
         self._is_windowed = description.window is not None
         self._has_json_windows = self._is_windowed and description.value_encoding == "json"
         # Like a timeout, a deadline applies to a request, and its expiry would make the other events run again.
@@ -577,7 +578,7 @@ class _StatefulServer:
         self.table.save_columns(tx, *self._columns_of(keys), list(map(after.__getitem__, keys)))
 
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
-        if self._needs_times:
+        if self.needs_times:
             return send_to_timed_servers(self._job, self._index, ids, payloads, _has_no_times)
         if operation == "apply":
             self._job.shared.set_preparing(False)

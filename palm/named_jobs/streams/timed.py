@@ -82,7 +82,7 @@ class TimedStage(WatermarkedStage):
         assert description.timers is not None, "a timed stage has timers"
         self._late_us, idle_s, self.has_time = description.timers
         super().__init__(job, index, description, TIMERS, idle_s, reads_source=reads_source)
-        self.gives = description.gives
+        self.gives, self._server.needs_times = description.gives, self.has_time
         self.is_behind = True
         self._agenda = StateTable(job.id, AGENDA_STAGE - index)
         self._steps = StepSender(job, index, sends_singly=description.applies_singly or job.has_deadline)
@@ -256,7 +256,7 @@ class TimedStage(WatermarkedStage):
             END_OF_TIME if summary.has_ended else watermarks.combined,
             EVENT if self.has_time else b"\xff",
         )
-        rows = self._server.read(partial(self._agenda.page, limit=min(limit, NO_TIMER), until=stop[0]))
+        rows = self._server.read(partial(self._agenda.page, limit=int(min(limit, NO_TIMER)), until=stop[0]))
         self.is_behind = len(rows) == limit and rows[-1][:2] < stop
         if self.is_behind:
             stop = rows[-1][:2]

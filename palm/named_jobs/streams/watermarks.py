@@ -46,9 +46,9 @@ class Watermarks:
         self._finished: set[Any] = set()
         self._idle_s = idle_s or PARTITION_IDLE_S
         self._last_event_at = self._woke_at = float("-inf")
-        self._quiet_since: dict[int | None, float] = {}
+        self._quiet_since: dict[Any, float] = {}
         """When each partition was first read to its end after its last event. Filtered records do not count."""
-        self._awaited_ends: dict[int, int] = {}
+        self._awaited_ends: dict[Any, int] = {}
         """For each partition, the `CaughtUp.sequence` that the stage has to reach next."""
 
     @property

@@ -63,7 +63,7 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
         key = key if key in _KEY_TYPES else None
         result_type = {"key": key, "start": "double", "end": "double", "value": result_type}
-    columns = {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
+    columns: Json = {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
     if names := [name for name, field in fields.items() if isinstance(field.type, dict)]:
         hints = parameters_of(signature.receiver, name).hints if is_rpc else _field_hints(payload.type)
         columns["nested"] = {one: fields_of_hint(hints[one]) for one in names if one in hints}
