@@ -280,7 +280,9 @@ def judge_timed(program: dict, old: dict, new: dict, now: dict) -> str:
     if extra_s >= 29:
         reach(accepted.ABANDONED_CALLS_END.name)
     before, since, effects = (set(release["effects"]) for release in (old, new, now))
-    if not (before & since) - finished(before) <= effects:
+    # The limits end when the function is interrupted, and asyncio does not cancel the tasks of these steps.
+    leaves_call_behind = program["cancellable"] and program["body"][0][0] in ("shield", "wait", "as_completed")
+    if not leaves_call_behind and not (before & since) - finished(before) <= effects:
         return "a function that polls has not stopped"
     if effects - finished(effects) and program["body"][0][0] in UNRECOGNIZED_STEPS:
         reach(accepted.EVERY_CALL_IS_TOLD.name)
