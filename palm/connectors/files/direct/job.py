@@ -109,6 +109,7 @@ class DirectFiles(SplitSource):
         self._queue: deque[bytes] = deque()
         """The keys of the splits that have not been sent, the next one first."""
         self._in_flight: dict[int, bytes] = {}
+        self._sent_at: dict[bytes, float] = {}
         self._sequences = count()
         self._bytes_per_s = 0.0
         self._is_started = self._needs_schema = False
@@ -227,6 +228,7 @@ class DirectFiles(SplitSource):
             key, sequence = self._queue.popleft(), next(self._sequences)
             self._in_flight[sequence] = key
             request = self._request_for(self._plan.splits[key])
+            self._sent_at[key] = time.monotonic()
         return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
 
     @property
@@ -234,13 +236,16 @@ class DirectFiles(SplitSource):
         """Whether the next results must settle the schema of a Parquet folder, before other splits write."""
         return self._needs_schema and (self._plan.is_merging or not self._is_reducing)
 
-    def _share_bytes(self) -> int:
+    def _share_bytes(self, read_bytes: float = 0) -> int:
         """Return one worker's share of the rest, but no less than is worth a split."""
-        share = ceil(self._plan.left_bytes / max(1, len(self._workers)))
+        share = ceil((self._plan.left_bytes - read_bytes) / max(1, len(self._workers)))
         return max(share, ceil(self._bytes_per_s * MIN_RUN_S) or MIN_SPLIT_BYTES)
 
     def _request_for(self, split: Split) -> Request:
-        share_bytes = self._share_bytes()
+        # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
+        now, splits = time.monotonic(), self._plan.splits
+        running = [(splits[key].size_bytes, now - sent_at) for key, sent_at in self._sent_at.items() if key in splits]
+        share_bytes = self._share_bytes(sum(min(size, self._bytes_per_s * ran_s) for size, ran_s in running))
         is_large = len(split.ranges) == 1 and split.size_bytes > 1.5 * share_bytes and not split.is_suspect
         targets = [
             Target(files._url, files.describe(), sink.scratch, sink.format, *sink.csv_options, schema)
@@ -270,7 +275,7 @@ class DirectFiles(SplitSource):
             key = self._in_flight[sequence]
             keys = self._on_ending(key, self._plan.splits[key], ending)
             with self._shared.changed:
-                del self._in_flight[sequence]
+                del self._in_flight[sequence], self._sent_at[key]
                 self._queue.extendleft(reversed(keys))
                 self._shared.changed.notify_all()
 
