@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from contextlib import ExitStack
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
-from palm.connectors.files.direct import cutting, ranges
+from palm import Files
+from palm.connectors.files.direct import cutting, plan, ranges
 from palm.connectors.files.direct.splits import FileRange, encode_options, version_of
 from palm.connectors.files.locations import Location
 from palm.connectors.files.read_options import ReadOptions
 from palm.named_jobs.job_types import JobTypes
+from tests.connectors.direct_servers import Shop
+from tests.connectors.test_direct_jobs import write_orders
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
@@ -65,3 +69,22 @@ def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
         noting("_read_through", "cut by the reader")
         whole = FileRange(0, path.name.encode(), version_of(location.file_info(path.name)), len(content))
         assert [message for piece in divide(whole, 2) for message in read(piece)] == read(whole)
+
+
+@random_examples(20)
+def test_scan_ends_after_the_last_well_formed_record(seed):
+    rng, delimiter = Random(seed), Random(seed).choice(",;\t|^]-\\")
+    edge = re.escape(delimiter)
+    records = re.compile(rf'(?:[^"\n]*(?:(?<![^{edge}\n])(?:"[^"]*")+(?![^{edge}\r\n])[^"\n]*)*\n)*')
+    for _ in range(200):
+        text = "".join(rng.choices(['"', '""', '"a"', "a", "\n", "\n", "\r", delimiter], k=rng.randrange(12)))
+        assert cutting._end_of_records(text.encode(), delimiter) == records.match(text).end(), text
+
+
+def test_last_file_is_shared_with_a_worker_that_has_nearly_finished(sim, monkeypatch):
+    monkeypatch.setattr(plan, "MIN_SPLIT_BYTES", 1)
+    sim.serve(Shop, name="shop", instances=2, allow_files=[sim.folder], service_s=0.1)
+    for number in range(3):
+        write_orders(sim.folder / f"in/{number}.csv", 80)
+    assert sim.client().run("job", Files(sim.folder / "in"), "shop.bill", direct=True).ledger.delivered == 240
+    assert sim.now < 14  # 12 s are ideal, and whole files take 16 s

@@ -29,6 +29,8 @@ NARROWING_PIECES = 64
 _ASCII_COMPATIBLE = re.compile(r"utf-8|ascii|iso8859-\d+|cp125\d")
 """Matches the encodings without a state, in which an ASCII byte is never part of another character."""
 
+_LONE_RETURN = re.compile(rb"\r(?!\n)")
+
 
 def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
     """Return up to `max_pieces` pieces of at most about `piece_bytes`, and the rest of the range."""
@@ -101,22 +103,31 @@ def _scan(source: RangeReader, targets: list[int]) -> list[Position]:
     is_plain = _ASCII_COMPATIBLE.fullmatch(codecs.lookup(reader.text.encoding).name) and delimiter.isascii()
     if not (is_plain and mark) or (offset := int(mark[1], 16)) >= 2**64:  # such an offset has the decoder's state
         return []
-    edge = re.escape(delimiter.encode())
-    # No group is possessive, because Python before 3.11.5 would end such a match inside a failed repetition.
-    quoted_cell = rb'(?<![^%b\n])(?:"[^"]*+")+(?![^%b\r\n])' % (edge, edge)
-    match_records = re.compile(rb'(?:[^"\n]*+(?:%b[^"\n]*+)*\n)*' % quoted_cell).match
     lines, starts = mark[0], list[Position]()
     with source.location.open_for_reading(one.file) as file:
         file.seek(offset)
         block = b""
         while len(starts) < len(targets):
             block += file.read(SCAN_BYTES - len(block))
-            has_quotes = delimiter and b'"' in block
-            end = match.end() if has_quotes and (match := match_records(block)) else block.rfind(b"\n") + 1
-            has_lone_return = block.count(b"\r", 0, end) != block.count(b"\r\n", 0, end)  # which may end a line
+            end = _end_of_records(block, delimiter) if delimiter and b'"' in block else block.rfind(b"\n") + 1
+            has_lone_return = b"\r" in block and _LONE_RETURN.search(block, 0, end)  # which may end a line
             lines, offset, block = lines + block.count(b"\n", 0, end), offset + end, block[end:]
             if not end or has_lone_return or offset >= one.stop_offset or lines + 1 >= (one.stop_line or inf):
                 break
             if offset >= targets[len(starts)] and lines >= one.start.line:
                 starts.append(Position(lines + 1, [lines, hex(offset)], offset))
     return starts
+
+
+def _end_of_records(block: bytes, delimiter: str) -> int:
+    """Return the length of the whole CSV records at the start of a block that have quote marks only around cells."""
+    pieces = block.split(b'"')
+    unquoted = b'"'.join(pieces[::2])  # a single quote mark stands for each quoted text
+    edge = re.escape(delimiter.encode())
+    stray = re.search(rb'"(?:(?<=[^%b\n"]")|[^%b\r\n"])' % (edge, edge), unquoted)
+    end = unquoted.rfind(b"\n", 0, stray.start() if stray else None) + 1
+    # Count back from the end of the block, because that part is usually short.
+    quoted_after = unquoted.count(b'"', end) + (len(pieces) % 2 == 0)
+    quoted = pieces[1::2]
+    rest = quoted[len(quoted) - quoted_after :]
+    return len(block) - (len(unquoted) - end) - sum(map(len, rest)) - len(rest)
