@@ -297,7 +297,7 @@ class Calls:
             if len(outcomes) == len(rows.lines) or self.must_end(rows):
                 break
         failures = []
-        if outcomes.count(FLAT) < len(outcomes) and not set(map(type, outcomes)) <= {tuple, bytes, list}:
+        if not classes_of(outcomes) <= {tuple, bytes, list}:
             failures = [outcome for outcome in outcomes if type(outcome) is Failure]
             outcomes = [outcome_of(one, _status_of(one)) if type(one) in _RUNNER_TYPES else one for one in outcomes]
         self._uncounted.append((len(outcomes), failures, self._host.now() - began))
@@ -314,6 +314,12 @@ class Calls:
 
 
 _RUNNER_TYPES = Failure, Split, Status
+
+
+def classes_of(outcomes: list[Any]) -> set[type]:
+    """Return the classes of a block's outcomes. They are often all one object, which is much faster to count."""
+    is_uniform = outcomes and outcomes[0] is outcomes[-1] and outcomes.count(outcomes[0]) == len(outcomes)
+    return set(map(type, outcomes[:1] if is_uniform else outcomes))
 
 
 def _status_of(outcome: Failure | Split | Status) -> Status:

@@ -32,9 +32,10 @@ Fields = dict[str, tuple[type, bool]]
 """The class of each field, and whether it may be None."""
 
 _SOURCE = """
+from itertools import repeat, starmap
+
 def payloads(columns):
-    for cells in zip(*columns):
-        row = new(Payload)
+    for row, {cells} in zip(starmap(new, repeat((Payload,), len(columns[0]))), *columns):
         {assignments}
         yield row
 
@@ -49,7 +50,7 @@ def flatten(value):
 """
 _CHECKS = {
     bool: "type({0}) is bool",
-    int: "type({0}) is int and -0x8000000000000000 <= {0} < 0x8000000000000000",
+    int: "type({0}) is int and {0}.bit_length() < 64",
     float: "type({0}) is float and isfinite({0})",
     str: "type({0}) is str and len({0}) < max_chars and ({0}.isascii() or {0}.isprintable())",  # so no surrogates
 }
@@ -68,16 +69,17 @@ class FlatFunction:
     def __init__(self, method: Callable[..., Any], payload: type, result: Any, max_result_bytes: int) -> None:
         self._fields = _flat_fields(payload)
         self.result_fields = _flat_fields(result := remove_from_union(result, NoneType))
-        targets = "".join(f"row.{name}, " for name in self._fields)
-        assignments = f"{targets} = cells"
+        cells = {f"cell_{index}": name for index, name in enumerate(self._fields)}
+        assignments = "; ".join(f"row.{name} = {cell}" for cell, name in cells.items())
         if payload.__setattr__ is not object.__setattr__:  # type: ignore[comparison-overlap]  # as in a frozen class
-            assignments = "; ".join(f"store(row, {name!r}, cells[{i}])" for i, name in enumerate(self._fields))
+            assignments = "; ".join(f"store(row, {name!r}, {cell})" for cell, name in cells.items())
         variables = {f"field_{index}": name for index, name in enumerate(self.result_fields)}
         checks = [
             f"({_CHECKS[cls].format(variable)}{f' or {variable} is None' * is_optional})"
             for variable, (cls, is_optional) in zip(variables, self.result_fields.values(), strict=True)
         ]
         source = _SOURCE.format(
+            cells=", ".join(cells),
             assignments=assignments,
             extractions="; ".join(f"{variable} = value.{name}" for variable, name in variables.items()) or "pass",
             checks=" and ".join(checks) or "False",

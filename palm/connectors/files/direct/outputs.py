@@ -16,7 +16,7 @@ import msgspec
 
 from palm.connectors.files.csv_writer import CsvWriter
 from palm.connectors.files.direct.allowed import AllowedFiles
-from palm.connectors.files.direct.calls import FLAT, Outcome
+from palm.connectors.files.direct.calls import FLAT, Outcome, classes_of
 from palm.connectors.files.direct.flat_rows import Fields
 from palm.connectors.files.direct.ranges import Rows
 from palm.connectors.files.direct.splits import Answer, Failed, FailedRow, Rejected, Target, WrittenFile
@@ -73,7 +73,7 @@ class Outputs:
     def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
         indexes: Sequence[int] = range(len(outcomes))
         results: list[Any] = outcomes
-        classes = {tuple} if outcomes.count(FLAT) == len(outcomes) else set(map(type, outcomes))
+        classes = classes_of(outcomes)
         if not classes <= {tuple, bytes, list}:
             for index, outcome in enumerate(outcomes):
                 if isinstance(outcome, Unreadable | Failed):

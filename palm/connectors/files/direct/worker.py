@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace as replace_fields
 from functools import cached_property
 from itertools import count
+from types import NoneType
 from typing import Any, Callable, Iterable, Iterator, Sequence
 
 import msgspec
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from palm.connectors.files.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.direct.allowed import AllowedFiles
-from palm.connectors.files.direct.calls import Block, Calls, Outcome
+from palm.connectors.files.direct.calls import Block, Calls, Outcome, classes_of
 from palm.connectors.files.direct.cutting import NARROWING_PIECES, cut, narrow
 from palm.connectors.files.direct.flat_rows import FlatRunner, flat_function
 from palm.connectors.files.direct.outputs import Outputs, SinkFiles
@@ -246,7 +247,7 @@ class _Attempt:
         writing = f"{', '.join(without_secrets(target.url) for target in self._request.targets)} cannot be written"
         for rows, outcomes in blocks:
             last, self.subject = rows.range, writing
-            if last.number in rest or None in outcomes:
+            if last.number in rest or NoneType in classes_of(outcomes):
                 # The unreadable rows of a chunk have its line, and are read again with it.
                 unrun = {line for line, outcome in zip(rows.lines, outcomes, strict=True) if outcome is None}
                 outcomes[:] = [None if line in unrun else one for line, one in zip(rows.lines, outcomes, strict=True)]
