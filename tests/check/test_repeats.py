@@ -87,6 +87,33 @@ def test_skipped_delay_has_the_outcome_of_one_that_was_made(tmp_path, database, 
     assert len(skipped) >= least_skipped
 
 
+TWO_CONNECTIONS = """
+import sqlite3
+import palm
+
+class Shop(palm.RegisteredServer):
+    @palm.rpc
+    def pay(self) -> None:
+        db, seen = (sqlite3.connect(name, isolation_level=None) for name in ("shop.db", "seen.db"))
+        db.execute("BEGIN IMMEDIATE")
+        db.execute("INSERT INTO t VALUES (1)")
+        if seen.execute("INSERT OR IGNORE INTO t VALUES (1)").rowcount:
+            db.execute("COMMIT")
+        db.close()
+
+def prepare(sim):
+    for name in ("shop.db", "seen.db"):
+        sqlite3.connect(name).execute("CREATE TABLE t (n int UNIQUE ON CONFLICT IGNORE)")
+"""
+
+
+@pytest.mark.long
+def test_crash_after_a_write_on_another_connection_is_not_skipped(check, tmp_path):
+    (tmp_path / "server.py").write_text(TWO_CONNECTIONS)
+    report = check("server.py", "--setup", "server:prepare", "--only-required", "--json").report
+    assert [error["kind"] for error in report["errors"]] == ["lost effect"]
+
+
 def test_only_required_ends_with_the_verdict_and_a_smaller_limit_says_what_is_left(check, tmp_path):
     code = "import palm\nclass Flag(palm.RegisteredServer):\n    @palm.rpc\n    def set(self) -> None:\n"
     (tmp_path / "server.py").write_text(f"{code}        self.store.put('on', b'1')\n")

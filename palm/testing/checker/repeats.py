@@ -138,9 +138,9 @@ def _access_of(step: Step) -> Access:
     text = "; ".join(sql.strip() for sql, _ in step.statements)
     own = [one for one in (step.execution.steps if step.execution else ()) if one.kind == step.kind]
     stays_open = next((one.is_in_transaction for one in own if one.index > step.index), False)
-    earlier = (_access_of(one) in (Access.NONE, Access.READ) for one in own if one.index < step.index)
-    if step.kind == "postgres" and text.upper() in ("COMMIT", "ROLLBACK") and all(earlier):
-        return Access.NONE
+    earlier = (_access_of(one) for one in own if one.index < step.index)
+    if step.kind == "postgres" and text.upper() in ("COMMIT", "ROLLBACK"):
+        return Access.NONE if all(one in (Access.NONE, Access.READ) for one in earlier) else Access.VISIBLE
     if stays_open and _BOOKKEEPING.fullmatch(text):
         return Access.NONE
     # SQLite's rollback is not a step, so the last statement of a transaction stands for its end.
@@ -148,7 +148,9 @@ def _access_of(step: Step) -> Access:
         return Access.VISIBLE
     if not step.writes and not (step.kind == "postgres" and _LOCKS_OR_CALLS.search(text)):
         return Access.READ
-    return Access.UNCOMMITTED if stays_open else Access.VISIBLE
+    # The transaction of the next step may be that of another connection.
+    is_inside = step.is_in_transaction or text.upper().startswith("BEGIN") or all(one is Access.READ for one in earlier)
+    return Access.UNCOMMITTED if stays_open and is_inside else Access.VISIBLE
 
 
 def _made_before(call: Execution, step: Step, point: Point) -> list[Step]:
