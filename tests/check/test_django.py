@@ -108,6 +108,28 @@ def test_server_that_enqueues_nothing_gets_no_workers(check_shop, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+IN_TRANSACTION = """
+    @palm.rpc
+    def order(self, order_id: int) -> None:
+        with django.db.transaction.atomic():
+            self.enqueue("front.count", {}, connection=django.db.connection.connection)
+
+    @palm.rpc
+    def count(self) -> None:
+        self.store.put("n", b"%d" % (int(self.store.get("n") or 0) + 1))
+"""
+
+
+@pytest.mark.long
+def test_server_enqueues_its_own_task_on_djangos_connection(check_shop, tmp_path, service_port):
+    require("postgres")
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write(POSTGRES % service_port + 'TASKS = {"default": {"BACKEND": "palm.django.Backend"}}')
+    (tmp_path / "server.py").write_text(SERVER + IN_TRANSACTION)
+    report = check_shop("server.py", *racing("order")).report
+    assert [error["kind"] for error in report["errors"]] == ["race"]
+
+
 @pytest.mark.long
 def test_mistake_in_the_seed_rows_is_named(check_shop, tmp_path):
     (tmp_path / "seed.py").write_text(SEED.replace('"rope"', "None"))

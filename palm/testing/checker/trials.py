@@ -259,7 +259,9 @@ class Trials:
         """Return whether a run has needed Django's workers, and must be repeated with them from its start."""
         has_started_late = any(name.startswith("django") for name in trial.run.instances)
         has_enqueued = has_started_late or any(step.kind == "journal" for step in trial.run.timeline.steps)
-        if is_repeated := has_enqueued and has_tasks() and not self._has_workers(workload):
+        # `enqueue(connection=...)` is refused until the workers have moved the journal to Django's database.
+        was_refused = any("BadRequest" in one.error_types for one in trial.run.timeline.executions)
+        if is_repeated := (has_enqueued or was_refused) and has_tasks() and not self._has_workers(workload):
             self._enqueuing.update(workload.functions or [None])
         return is_repeated
 
