@@ -39,7 +39,7 @@ def referents_in(code: CodeType, variables: Mapping[str, Any]) -> Iterator[Refer
     nodes = list(nodes_in(code))
     callees, owners = set(map(callee_of, nodes)), {node.value for node in nodes if isinstance(node, ast.Attribute)}
     for node in nodes:
-        value = _look_up(dotted_name(node), variables)
+        value = look_up(dotted_name(node), variables)
         if callee := callee_of(node):
             yield from (Referent(node, target) for target in _called_by(dotted_name(callee), variables))
         elif node not in callees and (node not in owners or issubclass(type(value), _TABLES)):
@@ -51,7 +51,7 @@ def referents_in(code: CodeType, variables: Mapping[str, Any]) -> Iterator[Refer
                 # A name without a fixed part is mostly that of a field, unless it is called.
                 parts = [str(one.value).strip("%s{}") for one in ast.walk(name) if isinstance(one, ast.Constant)]
                 is_any = not parts and (node in callees or dotted_name(holder) == "self")
-                methods = _methods_of(_look_up(dotted_name(holder), variables))
+                methods = _methods_of(look_up(dotted_name(holder), variables))
                 named = (one for one in methods if is_any or any(part in one.co_name for part in parts))
                 yield from (Referent(name, one) for one in named if not one.co_name.startswith("__"))
 
@@ -62,9 +62,7 @@ def compared_at(code: CodeType, line: int, variables: Mapping[str, Any]) -> Iter
         if isinstance(node, ast.Compare | ast.Match) and node.lineno == line:
             roots = [node.subject, *(case.pattern for case in node.cases)] if isinstance(node, ast.Match) else [node]
             parts = (part for root in roots for part in ast.walk(root))
-            values = (
-                one.value if type(one) is ast.Constant else _look_up(dotted_name(one), variables) for one in parts
-            )
+            values = (one.value if type(one) is ast.Constant else look_up(dotted_name(one), variables) for one in parts)
             items = (_as_number(item) for value in values for item in _items_in(value, depth=1))
             yield [item for item in items if type(item) in (str, int, float)]
 
@@ -75,7 +73,7 @@ def _as_number(value: Any) -> Any:
     return float(value) if is_number else value
 
 
-def _look_up(name: str, variables: Mapping[str, Any]) -> Any:
+def look_up(name: str, variables: Mapping[str, Any]) -> Any:
     first, *attributes = name.split(".")
     value = variables.get(first, _MISSING)
     for attribute in attributes:
@@ -87,7 +85,7 @@ def _look_up(name: str, variables: Mapping[str, Any]) -> Any:
 
 
 def _called_by(name: str, variables: Mapping[str, Any]) -> list[CodeType] | list[str]:
-    value, owner = _look_up(name, variables), _look_up(name.rpartition(".")[0], variables)
+    value, owner = look_up(name, variables), look_up(name.rpartition(".")[0], variables)
     methods = [one for one in _methods_of(value) if _is_class(value) or one.co_name == "__call__"]
     if (functions := _functions_of(value) + methods) or value is _MISSING or type(value) is property:
         return functions

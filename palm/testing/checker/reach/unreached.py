@@ -36,6 +36,7 @@ def unreached_writes(executed: Executed, *, in_handlers: bool) -> list[Unreached
     for code, visits in executed.items():
         file, spans = code.co_filename, _spans_in(code.co_filename, executed)
         nodes = set(nodes_in(code, (ast.Raise, ast.Assert, *([] if in_handlers else [ast.ExceptHandler]))))
+        nodes &= visits.live or nodes
         for node in nodes:
             if isinstance(node, ast.Call | ast.Subscript) and not contains_any(node, spans) and writes.call(node, file):
                 found.add(Unreached(SourceLine(file, node.lineno), code.co_name))

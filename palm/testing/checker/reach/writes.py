@@ -35,21 +35,29 @@ _READ = re.compile(
 """The functions of drivers and frameworks that change nothing. Any other is taken to write."""
 _ACTIVE_MODULE = re.compile(
     r"_?(dbm|fcntl|ftplib|http|io|mmap|os|pathlib|posix|shelve|shutil|smtplib|socket|sqlite3|tempfile)\b(?!\.path)"
-    r"|_?(asyncio|concurrent|contextlib|functools|queue|sched|threading|weakref)\b|urllib\.request"
+    r"|(asyncio|concurrent|queue|sched|threading)\b|urllib\.request"
 )
 """The standard modules whose functions and objects reach shared data, or make other code run."""
+_UNTELLING_MODULE = re.compile(
+    r"_?(asyncio|concurrent|contextlib|functools|pandas|psutil|queue|sched|sentry_sdk|tenacity|threading|weakref)\b"
+)
+"""The modules that say nothing about whether a call writes, so that its name decides."""
 _PASSIVE_PACKAGE = re.compile(
-    r"(django\.(template|urls|utils)|jinja2|loguru|msgspec|numpy|opentelemetry|prometheus_client|pydantic|structlog)\b"
+    r"(django\.(template|urls|utils)|jinja2|loguru|msgspec|numpy|opentelemetry|prometheus_client|pydantic|structlog"
+    r"|google\.protobuf|sortedcontainers)\b"
 )
 _HARMLESS_CALL = re.compile(
     r"""(?isx) [^(]*\(f?['"](\s|\\n)*SELECT\b.* | [^(]*\(select\(.* | ([^(]*\.)?_?log(ger)?\.\w+\(.*
-    | [^(]*(mkdir|makedirs)\(.*exist_ok=True\) | (io\.|codecs\.|gzip\.)?open\((?!.*,\ (mode=)?('[rbt]*[wax+]|\w*mode)).*
+    | [^(]*(mkdir|makedirs)\(.*exist_ok=True\)
+    | (io\.|codecs\.|gzip\.)?open\((?!.*,\ (mode=)?('[rbt]*[wax+]|\w*mode(?!=))).*
     | ([^(]*\.)?(_|cast|close|dumps?|exists|fetchall|fetchone|filter|first|gettext\w*|json|loads|model_\w+|now|rollback
-    | sleep|slugify|unwatch)\(.*"""
+    | getvalue|sleep|slugify|unwatch)\(.*"""
 )
 """Matches the source of a query, of logging, of opening a file for reading, and of other common calls."""
 _ALSO_ON_CONTAINERS = re.compile(r"add|append|clear|discard|extend|insert|pop|remove|replace|update|__(set|del)item__")
-_HANDLE = re.compile(r"(?i)backend|cache|client|conn|cursor|db|objects|pipe|query|redis|session|stor|super|table|^r$")
+_HANDLE = re.compile(
+    r"(?i)backend|cache|client|conn|cursor|db|objects|pipe|query|redis|session|stor[ea]|table|^(r|super)$"
+)
 """The names of the objects that probably reach shared data."""
 _PLAIN_TYPES = builtins, str, bytes, int, list, dict, set, datetime.datetime, decimal.Decimal
 _PLAIN_NAMES = {name for kind in _PLAIN_TYPES for name in dir(kind)} - {"open", "next", "exec"}
@@ -79,7 +87,7 @@ class Writes:
         arguments = [ast.unparse(one) for one in (*node.args, *node.keywords)] if isinstance(node, ast.Call) else []
         if _HARMLESS_CALL.fullmatch(f"{text}({', '.join(arguments)})"):
             return False
-        if modules := list(map(str, self._targets[node])):
+        if modules := [one for one in map(str, self._targets[node]) if not _UNTELLING_MODULE.match(one)]:
             return not all(map(_is_passive, modules)) and (bool(_WRITE.match(name)) or not _READ.fullmatch(name))
         is_own, is_handle = owners in ([], ["self"], ["cls"]), any(map(_HANDLE.search, owners))
         named = [(one, home) for home in sorted({file, *self._files}) for one in definitions_in(home).get(name, ())]
