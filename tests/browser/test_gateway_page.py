@@ -19,7 +19,7 @@ import msgspec
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
-from palm import Client
+from palm import Client, Files
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute
@@ -294,8 +294,10 @@ def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, 
 def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Open, tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"
     with cluster() as made, Client(made.endpoint, journal=journal) as client:
-        made.serve("--journal", journal)
+        made.serve("--journal", journal, "--allow-files", str(tmp_path))
         client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
+        (tmp_path / "in.txt").write_text("a\n")
+        client.run("split", Files(tmp_path / "in.txt"), "letters.echo", direct=True)
         client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
         client.every("0 4 * * *", "letters.removed")
         client.enqueue("django.run", {"task": "shop.tasks.charge"}, id="paid")
@@ -305,6 +307,9 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Op
         tab = opened(gateway(made, "--journal", journal).url)
         expect(tab.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
         expect(tab.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
+        expect(tab.locator("#named-jobs tr", has_text="of the input done")).to_contain_text(
+            [re.compile("split.* 100% ")]
+        )
         expect(tab.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
         expect(tab.locator("#tasks h3:text('Django tasks') + table")).to_contain_text("shop.tasks.charge · django1")
         expect(tab.locator("#tasks .tasks tr", has_text="paid")).to_contain_text("shop.tasks.charge")

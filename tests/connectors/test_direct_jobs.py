@@ -218,6 +218,23 @@ def test_file_that_has_stopped_the_job_can_be_repaired(sim, job):
     assert job(source=Files(sim.folder / "in")).ledger.delivered == len(rows_in(sim.folder / "out")) == 5
 
 
+def test_repaired_file_keeps_its_place_in_the_order_of_values(sim, job):
+    def write(day):
+        note = "x" * 300_000 * (day % 2)  # makes an odd day a split of its own
+        (sim.folder / f"day{day}.csv").write_text(f"id,customer,quantity,price,note\n{day},ada,1,0.5,{note}\n")
+
+    sim.serve(Totals, name="totals", allow_files=[sim.folder])
+    write(1)
+    write(3)
+    (sim.folder / "day2.csv").write_text("id,id\n1,2\n")
+    with pytest.raises(ConnectorError, match=r"day2\.csv"):
+        job("totals.join", Files(sim.folder / "day*.csv"))
+    write(2)
+    write(4)
+    job("totals.join", Files(sim.folder / "day*.csv"))
+    assert rows_in(sim.folder / "out") == [["ada", "1,2,3,4,"]]
+
+
 class Guarded(palm.RegisteredServer):
     @palm.middleware
     def refuse_third_line(self, call):

@@ -94,7 +94,9 @@ class Plan:
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
         self._tables: list[WrittenTable] = list(load(_TABLE, WrittenTable).values())
         self.is_merging = any(kind == _MERGING for kind, _, _ in stored)
-        self._files: list[FileRange] = load(_FILES, list[FileRange]).get(b"", [])
+        files: list[FileRange] = load(_FILES, list[FileRange]).get(b"", [])
+        self._numbers = {one.name: one.number for one in files}
+        self._files = [one for one in files if one.version]  # see `forget_unread`
         new = self.check_files()
         if not (self._files or new):
             missing = location.missing_parent()
@@ -137,19 +139,23 @@ class Plan:
             if one.name in unfinished if found is None else version_of(found) != one.version:
                 change = "was removed" if found is None else "has changed"
                 raise JobChanged(f"{one.file} in {self._location.url} {change} since the job listed it: restore it")
-        numbered = enumerate(listed.items(), max((one.number + 1 for one in self._files), default=0))
-        return [FileRange(number, name, version_of(file), file.size or 0) for number, (name, file) in numbered]
+        numbered = enumerate(listed.items(), max(self._numbers.values(), default=-1) + 1)
+        return [
+            FileRange(self._numbers.get(name, number), name, version_of(file), file.size or 0)
+            for number, (name, file) in numbered
+        ]
 
     def forget_unread(self, key: bytes) -> None:
-        """Drop the files of a split that have not been begun, so that a user can repair them before the next run."""
+        """Drop the files of a split that have not been begun, so that a user can repair them before the next run.
+
+        They stay in the journal without a version, because their numbers decide the order of a map-reduce's values.
+        """
         split = self.splits[key]
         unread = [one for one in split.ranges if not (one.start.line or one.stop_line)]
         names, begun = {one.name for one in unread}, [one for one in split.ranges if one not in unread]
         if unread:
-            self._files = [one for one in self._files if one.name not in names]
-            self.commit(
-                Change(key, [replace(split, ranges=begun)] if begun else []), [(_FILES, b"", pack(self._files))]
-            )
+            files = [replace(one, version="") if one.name in names else one for one in self._files]
+            self.commit(Change(key, [replace(split, ranges=begun)] if begun else []), [(_FILES, b"", pack(files))])
 
     def add_merges(self, workers: int) -> list[bytes]:
         """Add the splits that merge the tables, unless they have been added before. Returns their keys."""
@@ -262,10 +268,14 @@ def load_failed_keys(job: int, tx: Transaction) -> list[tuple[str, PalmError]]:
 
 
 def grouped(split: Split, split_bytes: int) -> list[Split]:
-    """Divide a split's ranges into groups of at most `split_bytes`. A larger range stays alone, for a worker to cut."""
+    """Divide a split's ranges into groups of at most `split_bytes`. A larger range stays alone, for a worker to cut.
+
+    A group has only consecutive files, because a map-reduce folds it into one table.
+    """
     groups, size_bytes = list[list[FileRange]](), 0
     for one in split.ranges:
-        if not groups or size_bytes + one.size_bytes > split_bytes or len(groups[-1]) == MAX_SPLIT_FILES:
+        is_next = bool(groups) and one.number == groups[-1][-1].number + 1
+        if not is_next or size_bytes + one.size_bytes > split_bytes or len(groups[-1]) == MAX_SPLIT_FILES:
             groups.append([])
             size_bytes = 0
         groups[-1].append(one)
