@@ -11,8 +11,9 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Callable, Iterable, Iterator, Sequence, TypeVar
+from typing import Any, Callable, Iterable, Iterator, Mapping, Sequence, TypeVar
 
+from palm.connectors.files.block import ColumnRows
 from palm.connectors.files.direct.ranges import Rows
 from palm.connectors.files.direct.splits import Failed, Request
 from palm.core.effect import Abandon, Invoke, Withdraw
@@ -65,6 +66,25 @@ class _Running:
     unfinished: int = 0
     outcomes: list[Outcome] = field(default_factory=list)
     indexes: list[int] | None = None
+
+
+@dataclass(slots=True)
+class _SameMetadata(Mapping[int, bytes]):
+    """The metadata of flat rows. Few functions look at it, and a dict would add an entry for every row."""
+
+    sequences: range
+    encoded: bytes
+
+    def __getitem__(self, sequence: int) -> bytes:
+        if sequence not in self.sequences:
+            raise KeyError(sequence)
+        return self.encoded
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.sequences)
+
+    def __len__(self) -> int:
+        return len(self.sequences)
 
 
 class _Bypassing(Invocation):
@@ -220,8 +240,10 @@ class Calls:
             record = encode_record(Record(file=rows.file, line=lead), 0)
             return encode_metadata(id=rows.id_prefix, id_offset=lead, record=record)
 
+        metadata: Any
         if isinstance(lines, range):
-            metadata = dict.fromkeys(sequences, metadata_for(lines.start - sequences.start))
+            for_all = _SameMetadata if isinstance(payloads, ColumnRows) else dict.fromkeys
+            metadata = for_all(sequences, metadata_for(lines.start - sequences.start))
         else:
             metadata = {
                 sequence: metadata_for(line - sequence) for sequence, line in zip(sequences, lines, strict=True)
