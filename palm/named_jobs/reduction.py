@@ -5,7 +5,10 @@ finish once every key has a result. If some keys fail, the results of the others
 unfinished. The next run reduces them again, and commits only the keys that are missing.
 
 Messages that have failed and are retried form a later pass, whose results cover only those messages. It is refused if
-they could replace the totals of an earlier pass in a keyed sink, or if those totals already include the messages.
+they could replace the totals of an earlier pass in a keyed sink.
+
+A message may fail only when its pass is repeated. The results that were committed before then include it, so its retry
+leaves out their keys.
 """
 
 from __future__ import annotations
@@ -43,9 +46,9 @@ class _History(msgspec.Struct):
     kept: set[tuple[int, Any]] = set()
     """The `ResultKey` of each result that the unfinished pass has committed."""
     failed_messages: set[int] = set()
-    """The messages that have failed in the unfinished pass. Their retries wait for the next."""
-    counted_messages: set[int] = set()
-    """The messages that failed only when a pass was repeated, so that its earlier results include them."""
+    """The messages that the unfinished pass leaves out, most because they failed. Their retries wait for the next."""
+    counted: list[tuple[set[int], set[tuple[int, Any]]]] = []
+    """Each set of messages that failed only when a pass was repeated, with the keys whose results include them."""
 
 
 class ReductionSender:
@@ -63,6 +66,8 @@ class ReductionSender:
         self._job = job
         self._route = route
         self._instances = instances
+        self._has_groups = any(instance.every for instance in instances)
+        self._has_one_reduction = sum(kind_named(instance.kind).reduces for instance in instances) == 1
         self._sinks = sinks
         self._states = StateTable(job.id, REDUCTION_STAGE)
         self._history = shared.transact(self._load_history, read_only=True)
@@ -77,8 +82,21 @@ class ReductionSender:
         segment = Segment(shared, self._route, options, inputs, shared.next_inputs, reduced=ReducedMessages())
         segment.run(lambda _, sequences, endings: failures.update(zip(sequences, endings, strict=True)))
 
+        retried = shared.retrying.keys() - failures.keys()
+        written = set(self._history.kept)
+        for messages, keys in self._history.counted:
+            if retried.isdisjoint(messages):
+                continue
+            if self._has_groups or not self._has_one_reduction:  # a key does not stand for the same values in a retry
+                self._refuse_retry(failures, "the totals from an earlier run already include some of them")
+                return
+            if others := retried - messages:  # these do belong in the totals of those keys
+                self._postpone(others)
+                return
+            written |= keys
+
         emitted = zip(segment.emitted_keys, segment.emitted, strict=True)
-        new = [(key, ending) for key, ending in emitted if key not in self._history.kept]
+        new = [(key, ending) for key, ending in emitted if key not in written]
         errors = [(key, ending) for key, ending in new if isinstance(ending, PalmError)]
         kept = [(key, ending) for key, ending in new if key is not None and not isinstance(ending, PalmError)]
         results = [result for _, ending in kept for result in results_of(ending)]
@@ -86,7 +104,7 @@ class ReductionSender:
         failed_results = [(f"{prefix}.failed.{index}", error) for index, (_, error) in enumerate(errors)]
 
         # A failure without a key has spoilt many results. Groups would begin elsewhere without the failed messages.
-        would_regroup = bool(failures) and any(instance.every for instance in self._instances)
+        would_regroup = bool(failures) and self._has_groups
         if errors and (not kept or would_regroup or any(key is None for key, _ in errors)):
             shared.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
             if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
@@ -94,11 +112,7 @@ class ReductionSender:
                 return
             shared.flush()
             raise errors[0][1]
-        retried = shared.retrying.keys() - failures.keys()
-        if retried & self._history.counted_messages:
-            self._refuse_retry(failures, "the totals from an earlier run already include some of them")
-            return
-        if retried and self._would_replace(segment.emitted_keys, results):
+        if retried and self._would_replace([key for key, _ in new], results):
             self._refuse_retry(failures, "their totals could replace those of the other messages in a keyed sink")
             return
 
@@ -142,14 +156,14 @@ class ReductionSender:
         """Return the encoded history once the results for `keys` are committed, or None if no run will need it."""
         history = self._history
         failed_messages = history.failed_messages | failures.keys()
-        if has_ended and not failed_messages:
+        if has_ended and not failed_messages and not history.counted:
             return None
         kept = history.kept.union(keys)
-        counted_messages = history.counted_messages.union(failures if history.kept else ())
+        counted = [*history.counted, (set(failures), history.kept)] if failures and history.kept else history.counted
         if not has_ended:
-            return pack(_History(history.earlier_keys, kept, failed_messages, counted_messages))
+            return pack(_History(history.earlier_keys, kept, failed_messages, counted))
         earlier_keys = None if history.earlier_keys is None else history.earlier_keys.union(key for _, key in kept)
-        return pack(_History(earlier_keys, counted_messages=counted_messages))
+        return pack(_History(earlier_keys, counted=counted))
 
     # -- retries ------------------------------------------------------------------------------------------------------
 
@@ -158,15 +172,19 @@ class ReductionSender:
         if not self._job.ledger.delivered:
             return False
         earlier_keys = self._history.earlier_keys
-        reducers = [instance for instance in self._instances if kind_named(instance.kind).reduces]
         # `finish` can drop a key, and a second reduction has other keys than the first.
-        shows_all_keys = len(reducers) == 1 and not any(
+        shows_all_keys = self._has_one_reduction and not any(
             stage.function in instance.finishes for stage, instance in zip(self._route, self._instances, strict=True)
         )
         if shows_all_keys and earlier_keys is not None and earlier_keys.isdisjoint(key[1] for key in keys if key):
             return False
         sinks = [sink for sink in self._sinks if isinstance(sink, Connector)]
         return any(self._shared.retry(partial(sink.replaces_by_key, results)) for sink in sinks)
+
+    def _postpone(self, messages: set[int]) -> None:
+        """Discard this pass. The runner starts another without these messages, and then one for them."""
+        history = msgspec.structs.replace(self._history, failed_messages=self._history.failed_messages | messages)
+        self._shared.record(Progress(write=lambda tx: self._states.save(tx, [(*_HISTORY_KEY, pack(history))])))
 
     def _refuse_retry(self, failures: dict[int, Ending], reason: str) -> None:
         shared = self._shared

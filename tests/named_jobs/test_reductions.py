@@ -6,7 +6,7 @@ import base64
 import json
 import sqlite3
 import tracemalloc
-from contextlib import closing
+from contextlib import closing, suppress
 from decimal import Decimal
 
 import pytest
@@ -149,21 +149,42 @@ def test_retry_does_not_replace_a_total_under_a_primary_key(sim: Simulation, has
     assert execute(sim, "SELECT * FROM counts") == [("a", 2)]
 
 
-@pytest.mark.parametrize("failing", [["a b"], ["a b", "b c"]])
-def test_retry_does_not_count_a_message_again_that_the_kept_totals_include(sim: Simulation, failing) -> None:
+@pytest.mark.parametrize(
+    "runs",
+    [
+        [{"b"}, {"a b"}],
+        [{"b"}, {"a b", "b c", "a c"}],
+        [{"b", "a c"}, {"a b"}],
+        [{"b", "c"}, {"c", "a b"}, {"b c"}],
+        [{"b", "c"}, {"a b", "b c"}, {"c"}, {"b c"}],
+    ],
+)
+def test_retries_count_each_message_once_whichever_words_and_lines_fail_in_each_run(sim: Simulation, runs) -> None:
+    client, lines = sim.client(), ["a b", "b c", "a c"]
+    for broken in runs:
+        BROKEN.update(broken)
+        with suppress(HandlerFailed):
+            client.run("job", lines, "words.rows")
+        BROKEN.clear()
+        client.named_jobs.retry("job")
+    assert client.run("job", lines, "words.rows").ledger.delivered == 3
+    words = [row["word"] for row in map(json.loads, results(client)) for _ in range(row["n"])]
+    assert sorted(words) == list("aabbcc")
+
+
+def test_retry_of_a_message_that_a_kept_group_includes_is_refused(sim: Simulation) -> None:
     client, lines = sim.client(), ["a b", "b c"]
     BROKEN.add(2)
     with pytest.raises(HandlerFailed):
-        client.run("job", lines, "words.add")
-    BROKEN.clear()
-    BROKEN.update(failing)
-    client.run("job", lines, "words.add")
+        client.run("job", lines, "groups.add")
+    BROKEN.symmetric_difference_update({2, "a b"})
+    client.run("job", lines, "groups.add")
     before = results(client)
     BROKEN.clear()
     client.named_jobs.retry("job")
     with pytest.raises(BadRequest, match="already include.*delete the job"):
-        client.run("job", lines, "words.add")
-    assert results(client) == before and client.named_jobs.info("job").ledger.failed == len(failing)
+        client.run("job", lines, "groups.add")
+    assert results(client) == before and client.named_jobs.info("job").ledger.failed == 1
 
 
 def test_retry_of_every_message_fills_a_keyed_table(sim: Simulation) -> None:
