@@ -439,16 +439,17 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
     assert sorted(row["n"] for row in dict(written).values()) == list(range(len(rows)))
 
 
-@pytest.mark.parametrize(("key", "totals"), [("key", [2]), (None, [2, 1])])
-def test_retry_of_a_reduction_adds_a_total_only_to_a_topic_without_keys(broker, served, client, tmp_path, key, totals):
-    topic, gate = broker.topic([]), tmp_path / "gate"
+@pytest.mark.parametrize(("key", "policy"), [("key", "compact"), ("key", "delete"), (None, "compact")])
+def test_retry_of_a_reduction_adds_a_total_unless_compaction_drops_one(broker, served, client, tmp_path, key, policy):
+    topic, gate = broker.topic([], config={"cleanup.policy": policy}), tmp_path / "gate"
+    is_refused = key and policy == "compact"
     rows = [{"key": 1, "gate": str(path)} for path in (tmp_path, tmp_path, gate)]
     client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
     gate.touch()
     client.named_jobs.retry(topic)
-    with pytest.raises(BadRequest, match="keyed sink") if key else nullcontext():
+    with pytest.raises(BadRequest, match="keyed sink") if is_refused else nullcontext():
         client.run(topic, rows, "totals.add", into=Kafka(broker.servers, topic, key=key))
-    assert [json.loads(record.value())["n"] for record in broker.records(topic)] == totals
+    assert [json.loads(record.value())["n"] for record in broker.records(topic)] == ([2] if is_refused else [2, 1])
 
 
 @pytest.mark.reaches("a source goes back", "a partition is added", "retention deletes an unread record")

@@ -252,8 +252,10 @@ class Kafka(Connector):
             self._sink.write(output)
 
     def replaces_by_key(self, results: Sequence[bytes]) -> bool:
-        """Internal: return whether the records may have keys of their own, of which compaction keeps the last."""
-        return self._key is not None or any(result.startswith(RECORD_PREFIX) for result in results)
+        """Internal: return whether the records may have keys of their own, of which compaction may keep the last."""
+        if self._key is None and not any(result.startswith(RECORD_PREFIX) for result in results):
+            return False
+        return self._topic.fetch_setting(self._topic.admin(), "cleanup.policy") != "delete"
 
     def _open_source(self) -> KafkaSource:
         if self._source is None:

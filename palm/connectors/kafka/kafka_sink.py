@@ -135,15 +135,7 @@ class KafkaSink:
             return load_identified_results(tx, job.id, id_prefix(job.name, job.token), sequences)
 
     def _fetch_limit_bytes(self, admin: Any) -> int:
-        resource = library().admin.ConfigResource("topic", self._topic.name)
-        try:
-            settings = admin.describe_configs([resource], request_timeout=self._topic.timeout_s)[resource].result()
-        except library().KafkaException as error:  # this request needs a permission of its own
-            log.info("the size limit of the topic %r is unknown: %s", self._topic.name, error.args[0].str())
-            return _DEFAULT_MAX_MESSAGE_BYTES
-        limit = (
-            int(settings["max.message.bytes"].value) if "max.message.bytes" in settings else _DEFAULT_MAX_MESSAGE_BYTES
-        )
+        limit = int(self._topic.fetch_setting(admin, "max.message.bytes") or _DEFAULT_MAX_MESSAGE_BYTES)
         return min(max(limit, _MIN_MAX_MESSAGE_BYTES), 1_000_000_000)  # the range that librdkafka accepts
 
     def _record_of(self, id: str, payload: bytes, form: StringForm) -> OutgoingRecord:

@@ -79,6 +79,16 @@ class Topic:
             raise BadRequest(f"partition is {self.partition}, but the topic {self.name!r} has partitions 0 to {last}")
         return sorted(topic.partitions) if self.partition is None else [self.partition]
 
+    def fetch_setting(self, admin: Any, name: str) -> str | None:
+        """Return one of the topic's settings on the brokers, or None if they do not report it."""
+        resource = library().admin.ConfigResource("topic", self.name)
+        try:
+            settings = admin.describe_configs([resource], request_timeout=self.timeout_s)[resource].result()
+        except library().KafkaException as error:  # this request needs a permission of its own
+            log.info("the setting %s of the topic %r is unknown: %s", name, self.name, error.args[0].str())
+            return None
+        return settings[name].value if name in settings else None
+
     @contextmanager
     def translating_errors(self) -> Iterator[None]:
         try:
