@@ -310,9 +310,7 @@ def _is_untyped(declared: ColumnType) -> bool:
 
 
 def _is_tuple_with_bytes(result: ColumnType) -> bool:
-    if isinstance(result, dict) and "0" in result:  # a tuple of fixed length
-        result = list(result.values())
-    return isinstance(result, list) and "binary" in map(kind_of, result)
+    return isinstance(result, dict) and "0" in result and "binary" in map(kind_of, result.values())
 
 
 def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:

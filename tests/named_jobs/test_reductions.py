@@ -9,6 +9,7 @@ import tracemalloc
 from contextlib import closing, suppress
 from decimal import Decimal
 
+import pyarrow.parquet
 import pytest
 
 import palm
@@ -208,6 +209,14 @@ def test_text_from_a_later_stage_does_not_inherit_the_bytes_of_a_tuple(sim: Simu
     execute(sim, "CREATE TABLE counts (word UNIQUE, note, extra)")
     sim.client().run("job", ["word"], [f"prices.{function}", "prices.as_text"], into=table(sim, key="word"))
     assert execute(sim, "SELECT * FROM counts") == [("word", "more", None)]
+
+
+def test_tuple_of_any_length_reaches_a_table_as_bytes_and_keeps_its_released_type_in_parquet(sim: Simulation) -> None:
+    execute(sim, "CREATE TABLE counts (word BLOB UNIQUE, n BLOB)")
+    path = sim.folder / "counts.parquet"
+    sim.client().run("job", ["two"], "prices.items", into=[table(sim, key="word"), Files(path)])
+    assert execute(sim, "SELECT * FROM counts") == [(b"two", b"1")]
+    assert pyarrow.parquet.read_table(path).to_pylist() == [{"value": ["dHdv", "MQ=="]}]
 
 
 def test_bytes_and_text_in_pairs_without_hints_stay_apart(sim: Simulation) -> None:

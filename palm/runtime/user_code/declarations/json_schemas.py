@@ -5,7 +5,7 @@ from __future__ import annotations
 import types
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -50,9 +50,10 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         fields = {
             key: field_of_hint(hint)._replace(has_default=key not in rpc.required) for key, hint in rpc.hints.items()
         }
-    # A tuple with bytes is raw as a parameter, but JSON as a result.
-    result_class = get_origin(unwrap_hint(remove_from_union(result.type, types.NoneType)))
-    is_tuple = result_class is tuple and result.codec_name is None
+    # A tuple with bytes is raw as a parameter, but JSON as a result. `tuple[bytes, ...]` stays without a type, like
+    # `list[bytes]`, because the Parquet files that a job wrote with an earlier release have it as a list of strings.
+    hint = unwrap_hint(remove_from_union(result.type, types.NoneType))
+    is_tuple = get_origin(hint) is tuple and ... not in get_args(hint) and result.codec_name is None
     result_type = type_of_hint(result.type) if is_tuple or is_json(*result) else None
     if traits.timers is not None:
         of_timers = state_and_result_hints(hints_of(traits.timers.on_due, "on_due", payload.codec_name)[1], "on_due")[1]
