@@ -237,20 +237,19 @@ class StreamSender:
             size.record(len(rows), time.monotonic() - started_at, changes.size_bytes)
 
     def _close_idle_windows(self) -> None:
-        pending: list[WindowedStage] = []  # the earlier stages whose `idle` has yet to close their windows
-        for stage in self._windows:
+        is_pending = False  # whether the `idle` of an earlier stage has yet to close its windows
+        for position, stage in enumerate(self._windows):
             if not stage.has_open_windows or stage.window.idle_s is None:
                 continue
             is_idle = self._job.source_wait_s() - stage.last_event_at >= stage.window.idle_s
-            if is_idle and pending:
-                stage.close_before(pending)
+            if is_idle and is_pending:
+                stage.close_before(self._windows[position - 1])
             # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
             elif is_idle and not (self._job.has_backlog() or stage.awaits_unread_records):
                 stage.close_all(is_finished=False)
             if is_idle:
                 self._emit_closed_windows()
-            if stage.has_open_windows:
-                pending.append(stage)
+            is_pending |= stage.has_open_windows
 
     # -- timers -------------------------------------------------------------------------------------------------------
 

@@ -416,20 +416,19 @@ class WindowedStage(WatermarkedStage):
             self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
 
-    def close_before(self, earlier_stages: Sequence[WindowedStage]) -> None:
-        """Close the windows to which the open windows of earlier stages cannot add, because this stage is idle.
+    def close_before(self, earlier: WindowedStage) -> None:
+        """Close the windows to which the open windows of the previous stage cannot add, because this stage is idle.
 
-        The time of a window's result is taken to be within that window, or its end if the previous result's was.
+        The time of a window's result is taken to be within that window, or at a fixed distance from it.
         """
         if not self._watermarks.by_partition:
             return
         newest = max(self._watermarks.by_partition.values()) + self.window.late_us
-        until = self.window.ends_of(newest)[-1]
-        for earlier in earlier_stages:
-            next_end = earlier.window.ends_of(earlier._watermarks.combined)[0]
-            is_timed_by_end = newest >= next_end - earlier.window.step_us
-            until = min(until, next_end if is_timed_by_end else next_end - earlier.window.size_us)
-        self._advance_to(until)
+        next_end, step_us = earlier.window.ends_of(earlier._watermarks.combined)[0], earlier.window.step_us
+        is_timed_by_end = newest >= next_end - step_us
+        next_time = next_end if is_timed_by_end else next_end - earlier.window.size_us
+        # A result may be timed before its window, as in another time zone. The next one is then a step later.
+        self._advance_to(min(self.window.ends_of(newest)[-1], next_time, newest + step_us))
 
     def closed_windows(self, limit: int) -> list[tuple[int, bytes, bytes]]:
         """Return the end, key and value of up to `limit` closed windows, ordered by window and key."""

@@ -45,11 +45,14 @@ class Watermarks:
         """The partition or file that has last limited `combined`, if any."""
         self._finished: set[Any] = set()
         self._idle_s = idle_s or PARTITION_IDLE_S
-        self._last_event_at = self._woke_at = float("-inf")
+        self._short_idle_s = min(self._idle_s, PARTITION_IDLE_S)
+        self._last_event_at = float("-inf")
+        self._woke_at = dict.fromkeys((self._idle_s, self._short_idle_s), float("-inf"))
+        """For each of the two durations, when the last silence of the whole source that was at least as long ended."""
         self._quiet_since: dict[Any, float] = {}
         """When each partition was first read to its end after its last event. Filtered records do not count."""
-        self._awaited_ends: dict[Any, int] = {}
-        """For each partition, the `CaughtUp.sequence` that the stage has to reach next."""
+        self._awaited_ends: dict[Any, tuple[int, float]] = {}
+        """For each partition, the `CaughtUp.sequence` that the stage has to reach next, and when that was its end."""
 
     @property
     def highest(self) -> int:
@@ -71,8 +74,9 @@ class Watermarks:
         """Note that events have arrived. If the whole source was quiet before, no partition counts as idle at first,
         because a burst that is spread over all partitions reaches the job one partition at a time.
         """
-        if now - self._last_event_at >= min(self._idle_s, PARTITION_IDLE_S):
-            self._woke_at = now
+        for silence_s in self._woke_at:
+            if now - self._last_event_at >= silence_s:
+                self._woke_at[silence_s] = now
         self._last_event_at = now
         for partition in self._quiet_since.keys() & partitions if self._quiet_since else ():
             del self._quiet_since[partition]
@@ -110,10 +114,14 @@ class Watermarks:
             return True
         if caught_up is not None:
             self._quiet_since.setdefault(partition, caught_up.since)
-            self._awaited_ends.setdefault(partition, caught_up.sequence)
+            if caught_up.sequence <= processed or partition not in self._awaited_ends:
+                self._awaited_ends[partition] = caught_up.sequence, now
         # A busy partition's end keeps moving, so it is enough to reach an earlier one.
-        if partition not in self._awaited_ends or self._awaited_ends[partition] > processed:
+        if partition not in self._awaited_ends or self._awaited_ends[partition][0] > processed:
             return False
-        del self._awaited_ends[partition]
-        idle_s = self._idle_s if partition in self.by_partition else min(self._idle_s, PARTITION_IDLE_S)
-        return now - max(self._quiet_since.get(partition, now), self._woke_at) >= idle_s
+        # The time since then does not count, because newer events may be waiting for this stage.
+        _, quiet_until = self._awaited_ends.pop(partition)
+        if quiet_until - self._woke_at[self._short_idle_s] < self._short_idle_s:
+            return False
+        idle_s = self._idle_s if partition in self.by_partition else self._short_idle_s
+        return quiet_until - max(self._quiet_since[partition], self._woke_at[idle_s]) >= idle_s

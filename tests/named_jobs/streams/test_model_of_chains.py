@@ -99,8 +99,9 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
         route = ["plain.wanted", "short.add", "stamp.value", "long.add"]
         supervisor = Supervisor(sim, "chain", lambda client: client.run("chain", topic, route, into=topic, keep=keep))
         offset = SHORT * (stamp == "end")
-        # The last event opens the first short window of a long one, so that all earlier long windows are complete.
-        times = [*(at - rng.choice([0, 0, 0, 12]) for at in range(15, 4 * LONG - offset, 5)), 4 * LONG - offset]
+        # The last two events fill a long window's last short one and open the next, so that it is known to be complete.
+        last = 4 * LONG - offset
+        times = [*(at - rng.choice([0, 0, 0, 12]) for at in range(15, last - 5, 5)), last - 5, last]
         topic.events = [{"at": at, "names": [name]} for name, at in enumerate(times)]
         expected, late = judge(topic.events, offset)
         supervisor.faults = [generate_fault(rng)]

@@ -30,9 +30,9 @@ class Count(WindowedServer):
 class Topic:
     """A source that offers each `(second, partition, time)` in the given order, once that second has come."""
 
-    def __init__(self, schedule, partitions=1, end_s=0, on_read=lambda elapsed_s: None):
+    def __init__(self, schedule, partitions=1, end_s=0, on_read=lambda elapsed_s: None, batch=3):
         self.schedule, self.partitions, self.end_s, self.on_read = schedule, partitions, end_s, on_read
-        self.began = None
+        self.began, self.batch = None, batch
 
     def elapsed_s(self):
         self.began = time.monotonic() if self.began is None else self.began
@@ -45,7 +45,7 @@ class Topic:
         if start == len(self.schedule) and now >= self.end_s:
             return None
         due = [entry for entry in self.schedule[start:] if entry[0] <= now]
-        read, unread = due[:3], {partition for _, partition, _ in due[3:]}
+        read, unread = due[: self.batch], {partition for _, partition, _ in due[self.batch :]}
         return RecordBatch(
             [[at, 1] for _, _, at in read],
             start + len(read),
@@ -103,6 +103,55 @@ def test_burst_after_a_silence_waits_for_every_partition():
     with simulate(Patient, name="count") as sim:
         sim.client().run("job", source, "count.add", into=sink)
     assert sink.windows == [(0, 2), (10, 2), (20, 1)] and sink.seconds[:2] == [62, 62 + 5]
+
+
+def test_quiet_partition_becomes_idle_although_the_other_has_pauses():
+    source = Topic([(0, 1, 0), *((second, 0, 10 * second) for second in range(0, 48, 8))], partitions=2)
+    sink = Results(source.elapsed_s)
+    with simulate(Count, name="count") as sim:
+        sim.client().run("job", source, "count.add", into=sink)
+    assert sink.seconds[0] == 30
+
+
+def test_partition_is_not_idle_while_its_events_wait_for_a_slow_stage():
+    class Slow(Count):
+        window = Window(10)
+
+        def add(self, one: list[int], other: list[int]) -> list[int]:
+            time.sleep(0.1)
+            return super().add(one, other)
+
+    schedule = [(0, 1, 0), *((0, 0, at) for at in range(100)), *[(4, 0, 100)] * 50, (4, 1, 1)]
+    with simulate(Slow, name="count") as sim:
+        run = sim.client().run("job", Topic(schedule, partitions=2, end_s=20, batch=200), "count.add")
+        assert run.stream.late == 0
+
+
+@pytest.mark.parametrize(("shift", "has_middle"), [(0, False), (-20, False), (20, False), (0, True)])
+def test_idle_stage_leaves_its_window_open_for_the_results_of_earlier_ones(shift, has_middle):
+    """The last stage may be in another time zone, or follow a stage that has no `idle`."""
+
+    class Middle(WindowedServer):
+        window = Window(20)
+
+        def time(self, result: dict) -> float:
+            return result["start"]
+
+        def add(self, one: dict, other: dict) -> dict:
+            return one
+
+    class Last(Middle):
+        window = Window(40, idle=1)
+
+        def time(self, result: dict) -> float:
+            return result["start"] + shift
+
+    source, route = Topic([(3 * n, 0, 10 * n) for n in range(12)]), ["count.add", *["middle.add"] * has_middle]
+    with simulate(Count, name="count") as sim:
+        if has_middle:
+            sim.serve(Middle, name="middle")
+        sim.serve(Last, name="last")
+        assert sim.client().run("job", source, [*route, "last.add"]).stream.late == 0
 
 
 @pytest.mark.parametrize(("ahead", "failed"), [({}, [1]), ({"ahead": None}, [2])])
