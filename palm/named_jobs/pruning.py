@@ -18,7 +18,8 @@ NEVER = 1e18
 """The time of a row that has only failures, which keeps it out of every later search for old rows."""
 
 MAX_REWRITES = 1000
-"""How many rows of each kind one call rewrites, because the job cannot commit meanwhile."""
+MAX_REWRITE_S = 1.0
+"""How many rows of each kind one call rewrites, and for how long, because the job cannot commit meanwhile."""
 
 _FAILURES = (
     "SELECT 1 FROM palm_failures "
@@ -35,8 +36,11 @@ def prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
     limits = [job.id, before, acked if lowest is None else min(acked, lowest)]
     tx.execute(f"DELETE {old_inputs} AND NOT EXISTS ({_FAILURES})", limits)
     query = f"SELECT start {old_inputs} AND NOT EXISTS ({_FAILURES} AND state = 'queued') LIMIT {MAX_REWRITES}"
+    stop_at = time.monotonic() + MAX_REWRITE_S
     for (start,) in tx.execute(query, limits):
         _keep_only_failures(tx, job, start)
+        if time.monotonic() > stop_at:
+            break
 
     old_results = "FROM palm_emitted WHERE job = ? AND emitted_at < ?"
     tx.execute(f"DELETE {old_results} AND failures = 0", [job.id, before])
