@@ -13,7 +13,7 @@ import psutil
 import pytest
 from filelock import FileLock
 
-from palm import Client, StoreRefused
+from palm import Client, Merge, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
 from tests.released import keyed
 from tests.released.trees import tree_of
@@ -289,6 +289,38 @@ def test_map_reduce_follows_a_stage_of_an_older_release(released: str, scripts: 
         with Client(deployment.endpoint) as client:
             counts = list(client.map(texts, ["first.echo", "numbers.add"], returns=tuple[int, int]))
         assert counts == [(n, 40) for n in range(9_000, -1, -1)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES[3:])
+def test_older_client_refuses_timed_and_merged_jobs(released: str, tmp_path: Path) -> None:
+    """The timed job is new, and the merged one has been stopped by its source."""
+    server = """if True:
+        import palm
+        class Counts(palm.TimedServer):
+            def key(self, event: dict) -> int:
+                return 0
+            def add(self, count: int | None, event: dict) -> tuple[int, int]:
+                return (count or 0) + 1, count or 0
+    """
+    program = """if True:
+        import sys, palm, pytest
+        with palm.Client(sys.argv[1], journal=sys.argv[2], timeout=60) as client:
+            with pytest.raises(palm.PalmError, match="0.7.0 or later"):
+                client.run("timed", [{}, {}], "counts.add")
+            with pytest.raises(palm.errors.JobChanged, match="Merge"):
+                client.run("merged", [{}], "counts.add")
+    """
+    (tmp_path / "counts.py").write_text(server)
+    journal = str(tmp_path / "journal.db")
+    with cluster() as deployment, Client(deployment.endpoint, journal=journal, timeout=60) as client:
+        deployment.start("run", str(tmp_path / "counts.py")).wait_for("serves at")
+        with pytest.raises(EOFError):
+            client.run("merged", Merge(number=keyed.Numbers(500)), "counts.add")
+        command = [sys.executable, "-c", program, deployment.endpoint, journal]
+        subprocess.run(command, cwd=Path(released).parent, check=True)
+        run = client.run("timed", [{}, {}], "counts.add", returns=int)
+        assert [outcome.results for outcome in run.outcomes()] == [[0], [1]]
 
 
 @pytest.mark.long
