@@ -6,9 +6,11 @@ import json
 import re
 import subprocess
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -165,6 +167,33 @@ def test_the_failure_of_one_partitions_job_stops_the_others(broker: Broker, clie
     with pytest.raises(OSError, match="the sink is broken"):
         clicks.run_partitions(client, "c", "letters.echo", into=Broken())
     assert [job.state for job in client.named_jobs.list()] == ["stopped", "stopped"]
+
+
+def test_standby_takes_over_the_jobs_of_all_partitions(broker: Broker, client: Client) -> None:
+    writing, may_fail, written = threading.Semaphore(0), threading.Event(), set()
+
+    class Sink:
+        def __init__(self, is_broken: bool) -> None:
+            self.is_broken = is_broken
+
+        def write(self, output: Any) -> None:
+            if self.is_broken:
+                writing.release()
+                may_fail.wait(120)
+                raise OSError("the sink is broken")
+            written.update(output.payloads)
+
+    clicks = Kafka(broker.servers, broker.topic(numbers(0, 5), numbers(5, 9)), follow=False)
+    with ThreadPoolExecutor(2) as pool:
+        owner = pool.submit(clicks.run_partitions, client, "c", "letters.echo", into=Sink(True), standby=True)
+        assert writing.acquire(timeout=60) and writing.acquire(timeout=60)
+        standby = pool.submit(clicks.run_partitions, client, "c", "letters.echo", into=Sink(False), standby=True)
+        try:
+            assert not wait([standby], 2).done and not written
+        finally:
+            may_fail.set()
+        assert isinstance(owner.exception(), OSError)
+        assert [run.ledger.delivered for run in standby.result()] == [5, 4] and written == set(numbers(0, 9))
 
 
 def test_tombstones_and_results_that_kafka_cannot_take_fail_alone(broker: Broker, client: Client) -> None:
