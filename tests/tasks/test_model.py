@@ -37,7 +37,7 @@ from tests.tasks.workload import FUNCTIONS, Worker
 
 WORKERS = ("front[0]", "front[1]", "back[0]")
 DRAIN_S = 35
-CI_EXAMPLES = 15
+CI_EXAMPLES = 30
 """Each costs about a second of CPU time."""
 
 STAGES = st.builds("{}.{}".format, st.sampled_from(["front", "front", "back"]), st.sampled_from(FUNCTIONS))
@@ -156,12 +156,19 @@ class Tasks(RuleBasedStateMachine):
             self.enqueue([(stage, seconds)], count, None, "k", [], {"limit": limit})
         self.watch(0.1)
 
-    @rule(operation=st.sampled_from(["cancel", "delete", "cancel replay"]), limit=st.sampled_from([2, 3]))
+    @rule(operation=st.sampled_from(["delete", "delete", "cancel", "cancel replay"]), limit=st.sampled_from([2, 3]))
     def end_a_running_task_of_a_full_key(self, operation: str, limit: int) -> None:
         self.enqueue([("front.waits", 4)], limit + 2, None, f"key {len(self.history.orders)}", [], {"limit": limit})
         self.sim.run(0.5)
         self.operate(2, operation)
         self.watch(0.1)
+
+    @rule(limits=st.permutations([2, 3, 3]))
+    def fill_a_key_with_different_limits(self, limits: list[int]) -> None:
+        key = f"key {len(self.history.orders)}"
+        for limit in limits:
+            self.enqueue([("front.waits", 4)], 1, None, key, [], {"limit": limit})
+        self.watch(0.5)
 
     @rule(limit=st.sampled_from([None, None, 2]), stage=st.sampled_from(["front.waits", "back.pooled"]))
     def replay_while_the_owner_waits_for_a_retry(self, limit, stage: str) -> None:
