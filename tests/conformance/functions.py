@@ -81,7 +81,7 @@ def errors_are_retried_as_configured(client: Client) -> None:
     assert client.call("options.bare", b"x") == b"x"
     with pytest.raises(HandlerFailed, match=r"ConnectionError: never \(3 tries\)"):
         client.call("options.never", b"x")
-    with pytest.raises(HandlerFailed, match=r"ValueError: another \(\S+, line \d+; inst"):
+    with pytest.raises(HandlerFailed, match=r"ValueError: another \(.+, line \d+; inst"):
         client.call("options.another", b"x")
     job = client.job([b"%d" % number for number in range(20)], "options.third_time", ordered=True)
     assert list(client.submit()) == [b"%d at try 3" % number for number in range(20)]
