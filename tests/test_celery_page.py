@@ -195,6 +195,15 @@ def retries_only_that_error_with_growing_delays(reader, code):
     assert 7.5 <= reader.gaps[0] < 11 and 15 <= reader.gaps[1] < 21
 
 
+@row("`link_error`")
+def runs_only_after_a_failure(reader, code):
+    reader.serve("assert label != 'bad'")
+    for label in ("good", "bad"):
+        task = reader.enqueue("", "work.run", {"label": label})
+        reader.enqueue(code, "work.run", {"label": f"after {label}"}, task=task).result()
+    assert reader.labels == ["good", "bad", "after bad"]
+
+
 @row("`self.retry(countdown=30)`")
 def retries_after_that_delay(reader, code):
     reader.serve(f"if self.message.tries == 1: {code}", "@palm.rpc(retries=1)")
