@@ -225,7 +225,7 @@ def check_example(seed: int) -> None:
 )
 @pytest.mark.timeout(0 if ALL else 900)  # all the examples are one test, so that their rare states add up
 def test_sinks_hold_the_totals_of_a_plain_loop(pytestconfig: pytest.Config) -> None:
-    first = int(pytestconfig.getoption("hypothesis_seed") or 0)  # the nightly run passes a new one
+    first = int(pytestconfig.getoption("hypothesis_seed") or 0)  # `nox -s seeds` passes a new one
     for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else SEEDS_IN_CI:
         try:
             check_example(seed)
