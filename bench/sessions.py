@@ -102,7 +102,7 @@ def _on_bytewax(source: Path, sink: Path) -> None:
 
     flow, start = Dataflow("visits"), datetime.now(UTC)
     lines = operators.input("read", flow, FileSource(source, batch_size=BYTEWAX_BATCH))
-    # With a clock that stands still, no click is late however slow the machine is, and Bytewax sets no alarms.
+    # With a frozen clock, no click is late however slow the machine is, and Bytewax sets no alarms.
     clock: Any = EventClock(lambda at: at, timedelta(seconds=LATE_S), lambda: start, lambda _: None)
     clicks, windower = operators.flat_map_batch("parse", lines, parse), SessionWindower(timedelta(seconds=GAP_S))
     visits = fold_window("count", clicks, clock, windower, int, lambda count, _: count + 1, int.__add__, ordered=False)

@@ -36,7 +36,7 @@ FOUND = "found"
 MAX_WARNINGS_SHOWN = 10
 
 OUTPUT_PATHS: set[str] = set()
-"""Where pytest's output and errors go. Other processes may write there too, as with `pytest -n 2 >out.txt 2>&1`."""
+"""The files of pytest's output and errors. Other processes may write to them, as with `pytest -n 2 >out.txt 2>&1`."""
 
 _EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
 _FAILED = pytest.StashKey[bool]()

@@ -1,4 +1,4 @@
-"""What clients can learn about the running dispatchers from their heartbeats in the journal."""
+"""The state of the running dispatchers, as clients read it from their heartbeats in the journal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is particular to direct jobs: permissions, refusals, progress and sharing the work."""
+"""The behaviour that is particular to direct jobs: permissions, refusals, progress and sharing the work."""
 
 from __future__ import annotations
 

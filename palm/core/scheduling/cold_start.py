@@ -22,7 +22,7 @@ HOT_SCORE, MAX_SCORE = 8 * GAIN, 20 * GAIN
 
 
 class ColdStart:
-    """What one sender knows about its calls with a key at one instance."""
+    """The state of one sender's calls with a key at one instance."""
 
     def __init__(self, cost_ns: int) -> None:
         self.max_busy_ns = BUSY_FACTOR * cost_ns

@@ -26,7 +26,7 @@ _LOCKS_OR_CALLS = re.compile(r"(?i)\bFOR\s|\b(?!(avg|cast|coalesce|count|exists|
 """Matches a query with which PostgreSQL may do more than read."""
 
 Access = Enum("Access", "NONE READ UNCOMMITTED VISIBLE")
-"""What a step does to other calls. An uncommitted one takes locks, and a visible one changes data or releases locks."""
+"""A step's effect on other calls. An uncommitted one takes locks, and a visible one changes data or releases locks."""
 
 
 class Repeats:

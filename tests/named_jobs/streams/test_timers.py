@@ -1,4 +1,4 @@
-"""What a `TimedServer` does with real time, endless timers and other releases. Its order has a model of its own."""
+"""A `TimedServer`'s behaviour with real time, endless timers and other releases. Its order has a model of its own."""
 
 import asyncio
 import json
