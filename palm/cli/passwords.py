@@ -6,16 +6,21 @@ import re
 
 _IN_URL = re.compile(
     r"""
-    ( :/+ [^\s/:\[]* : )  # the user; a URL that was read as a path has only one slash
-    (?: \S+ (?=@)         # up to the last @, because the password may have an unescaped one
-      | [^\s/]{20,}       # too long for a port, so the message was cut before the @
+    (?<!\w)
+    (?! https?://[^\s/:]*:\d+[/,] )            # a web address with a port is left alone, even if its path has an @
+    ( \w* :/+ [^\s/:\[]* :                     # the user; a URL that was read as a path has only one slash
+      | \w+ : (?= [^\s/]+ @ [\w.-]+ : \d{4} )  # or that of an etcd endpoint, which has a port but no scheme
+    )
+    (?: \S+ (?=@)                              # up to the last @, because the password may have an unescaped one
+      | [^\s/]{20,}                            # too long for a port, so the message was cut before the @
     )
     """,
     re.VERBOSE,
 )
-_AS_PARAMETER = re.compile(r"(password\s*=\s*)(?:'[^']*'|[^\s&]+)", re.IGNORECASE)
+_AS_PARAMETER = re.compile(r"(password\s*=\s*|-password (?!\(did ))(?:'[^']*'|[^\s&]+)", re.IGNORECASE)
+"""Matches in a PostgreSQL connection string, and after an option such as `--password`, which PALM does not have."""
 
 
 def hide_passwords(text: str) -> str:
-    """Replace the passwords of URLs and of PostgreSQL connection strings with asterisks."""
+    """Replace the passwords of URLs, endpoints and connection strings with asterisks."""
     return _AS_PARAMETER.sub(r"\1***", _IN_URL.sub(r"\1***", text))

@@ -16,6 +16,7 @@ import pytest
 
 from palm import __version__
 from palm.cli.main import main, make_parser
+from palm.cli.output import print_notice
 from palm.cli.subcommands import GROUPS, SUBCOMMANDS
 from palm.lab.shrink import Target
 from palm.lab.shrink.saving import write_found
@@ -109,6 +110,8 @@ CONNECTION_STRINGS = [
     "postgresql://127.0.0.1/shop?password=hunter2&sslmode=require",
     "dbname=shop password=hunter2",
     "dbname=shop password = 'my hunter2'",
+    "https://root:hunter2@127.0.0.1",
+    "root:hunter2@127.0.0.1:2379",
 ]
 
 
@@ -123,6 +126,26 @@ def test_usage_errors_hide_passwords(subcommand: str, capsys: pytest.CaptureFixt
             with suppress(SystemExit):
                 parser.parse_args([*before, text])
             assert "hunter2" not in capsys.readouterr().err, (before, text)
+
+
+def test_unknown_password_option_hides_its_value(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        make_parser(["ps"]).parse_args(["ps", "--user", "root", "--password", "hunter2"])
+    assert "--password *** " in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "GET http://localhost:8080/users/bob@example.com failed",
+        "http://etcd-1:2379,etcd-2.internal.example:2379",
+        "the task video:clean@2030-01-31T02:00:00Z",
+        "--password (did you mean '--user'?)",
+    ],
+)
+def test_text_without_a_password_is_printed_whole(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    print_notice("call", text)
+    assert capsys.readouterr().err == f"palm call: {text}\n"
 
 
 @pytest.mark.parametrize("arguments", ["run", "scenario check", "job a.b --in"])
