@@ -91,6 +91,21 @@ def test_pickled_values_load_with_every_field(release: str) -> None:
         assert repr(pickle.loads(pickle.dumps(value))) == repr(value)
 
 
+def test_connectors_name_modules_that_are_loaded() -> None:
+    """Otherwise cloudpickle, as in Dask and Spark, copies the class, and the receiver does not recognize the value."""
+    program = """
+import io, pickle, sys, palm
+
+class Pickler(pickle.Pickler):
+    def persistent_id(self, value):
+        if isinstance(value, type) and value.__module__ not in sys.modules:
+            print(value)
+
+Pickler(io.BytesIO()).dump([palm.Files("a.csv"), palm.Table("a"), palm.Query("SELECT 1"), palm.Kafka("kafka", "a")])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == ""
+
+
 def test_other_former_modules_are_not_invented() -> None:
     with pytest.raises(ModuleNotFoundError, match="palm.client.tasks.dispatcher"):
         import_module("palm.client.tasks.dispatcher")

@@ -3,6 +3,6 @@
 from palm.connectors.files.connector import Files as Files
 from palm.connectors.files.read_options import ReadOptions
 
-# Pickles name these classes by their modules in 0.6.0, so that releases can exchange them. See `palm.moved`.
+# Pickles name a module from which 0.6.0 can import the class too. It must be loaded, or cloudpickle copies the class.
 Files.__module__ = "palm.connectors.files"
-ReadOptions.__module__ = "palm.connectors.read_options"
+ReadOptions.__module__ = "palm.connectors.files"

@@ -66,6 +66,8 @@ class Query(Connector):
         BadRequest: An argument is invalid, or `sql` has several statements.
     """
 
+    __module__ = "palm"  # the name in pickles, which every release can import
+
     def __init__(
         self,
         sql: str,

@@ -124,6 +124,8 @@ class Table(Connector):
     session's `TimeZone`.
     """
 
+    __module__ = "palm"  # the name in pickles, which every release can import
+
     def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
         if not isinstance(name, str) or not name or "\0" in name or "://" in name:
             raise BadRequest("the first argument of Table must be a table's name; pass the database as url=")
