@@ -22,13 +22,13 @@ Signatures are shown without type annotations. This page is generated from the d
 
 TOPICS = {
     "Clients and jobs": "Client AsyncClient Job Outcome Ledger",
-    "Servers and functions": "RegisteredServer rpc function health_check run_server Batch",
+    "Servers and functions": "RegisteredServer rpc function health_check run_server",
     "Other kinds of server": "MapReduceServer ReduceServer ScatterGatherServer PartFailed SourceServer SinkServer "
     "ButterflyServer",
     "Headers and middleware": "middleware ServerCall ClientCall",
     "Background tasks": "Task AsyncTask TaskInfo TaskTry Schedule",
     "Named jobs": "Run NamedJobs",
-    "Sources and sinks": "Files Query Table Kafka Merge Connector Record RecordBatch Unreadable",
+    "Sources and sinks": "Files Query Table Kafka Merge Connector Batch Record RecordBatch Unreadable",
     "Streams": "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent",
     "Key-value stores": "Store AsyncStore",
     "Exceptions": "PalmError",

@@ -259,7 +259,9 @@ def test_leader_steps_down_and_works_for_a_later_leader():
 
 
 def test_draining_instance_that_is_elected_accepts_no_messages():
-    """It would exit with them. It publishes its term, so that running functions can find the store."""
+    """The instance would exit before it had finished them. It still publishes its term, so that running functions can
+    find the store.
+    """
     node = ButterflyHarness()
     node.post(DrainRequested())
     node.elect()

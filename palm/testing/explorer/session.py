@@ -16,8 +16,8 @@ from palm.testing.simulate import Simulation
 
 
 class WeakTestWarning(UserWarning):
-    """Warns that a test passed under `explore` but may be too weak to reveal bugs, for example because a server
-    instance got no work.
+    """Warns that a test passed under `explore` or `PalmMachine` but may be too weak to reveal bugs, for example
+    because a server instance got no work, or no message succeeded.
     """
 
 
