@@ -28,7 +28,7 @@ from palm.process import stopping
 from palm.tasks import blocking
 from palm.tasks.transaction import task_transaction
 from tests.gateway.conftest import gateway
-from tests.released.test_together import released, releases_from
+from tests.released.test_together import RELEASES, released, releases_from
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 from tests.support.cluster import palm as run_palm
 from tests.tasks.invariants import Fault, History, Order, Sample
@@ -118,7 +118,7 @@ def test_workers_of_an_earlier_release_share_the_journal_during_a_deploy(site: S
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(3))
+@pytest.mark.parametrize("release", RELEASES[3:5])  # 0.6.0 was the first with `limit`
 def test_earlier_release_treats_a_limit_as_one_and_loses_no_unique_task(site: Site, released: str) -> None:
     """The old worker creates the tables, and a role that may not alter them uses the options after the upgrade."""
     old, owner_url, role = site.start("front", released), site.url, site.url.rpartition("/")[2]
