@@ -8,6 +8,7 @@ import os
 import time
 from collections import Counter
 from enum import Enum
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -290,6 +291,26 @@ def test_slow_function_keeps_eight_workers_busy_and_ids_follow_the_lines(sim, jo
     assert sim.now < 1.25 * 640 / 8
     assert 0 < shares[0] < shares[1] < shares[2] < 1 == job.client.named_jobs.info("job").share_done
     assert Counter(int(row["place"].rpartition(":")[2]) - row["id"] for row in rows_in(sim.folder / "out")) == {2: 640}
+
+
+class Paced(palm.RegisteredServer):
+    def __init__(self, row_s):
+        super().__init__()
+        self._row_s = row_s
+
+    def bill(self, order: Order) -> None:
+        time.sleep(self._row_s)
+
+
+def test_worker_that_is_done_with_its_half_of_a_file_helps_a_slower_one(sim, job, monkeypatch):
+    monkeypatch.setattr("palm.connectors.files.direct.job.MIN_SPLIT_BYTES", 1)
+    paces = cycle([0.02, 0.04])
+    sim.serve(lambda: Paced(next(paces)), name="shop", instances=2, allow_files=[sim.folder], service_s=0)
+    write_orders(sim.folder / "in.csv", 450)
+    sim.run(1)
+    began = sim.now
+    assert job().ledger.delivered == 450
+    assert sim.now - began < 1.3 * 450 / (1 / 0.02 + 1 / 0.04)
 
 
 def test_call_does_not_wait_for_a_split_and_a_drain_repeats_no_row(sim, job):

@@ -46,6 +46,9 @@ RUN_S = 10.0
 FIRST_RUN_S = 1.0
 """The same for a split whose results must settle the schema of a Parquet folder before any other runs."""
 
+LAST_RUN_S = 2.0
+"""The same near the end of a job, and while the function's speed is unknown."""
+
 MIN_RUN_S = 0.5
 """No split is cut into pieces that would be quicker than this."""
 
@@ -241,6 +244,15 @@ class DirectFiles(SplitSource):
         share = ceil((self._plan.left_bytes - read_bytes) / max(1, len(self._workers)))
         return max(share, ceil(self._bytes_per_s * MIN_RUN_S) or MIN_SPLIT_BYTES)
 
+    def _run_s(self, share_bytes: int) -> float:
+        """Return how long a split may run. Workers differ in speed, so a slow one must hand back the rest of its share
+        before the others have finished theirs.
+        """
+        if len(self._workers) == 1:
+            return RUN_S
+        share_s = share_bytes / self._bytes_per_s if self._bytes_per_s else 0
+        return min(RUN_S, max(LAST_RUN_S, share_s / 2))
+
     def _request_for(self, split: Split) -> Request:
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
         now, splits = time.monotonic(), self._plan.splits
@@ -262,7 +274,7 @@ class DirectFiles(SplitSource):
             targets=targets,
             deadline_s=self._deadline_s,
             max_payload_bytes=self._shared.core.max_payload_bytes,
-            run_s=FIRST_RUN_S if self._is_probing else RUN_S,
+            run_s=FIRST_RUN_S if self._is_probing else self._run_s(share_bytes),
             piece_bytes=min(share_bytes, MAX_SPLIT_BYTES) if is_large else 0,
             max_pieces=max(2, len(self._workers)),
             slices=self._plan.slices_of(split.partitions),
