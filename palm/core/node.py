@@ -34,14 +34,12 @@ class Node(Protocol):
         """The time at which the state machine next needs a `Tick` timer event, or None if it needs none. The time is in
         nanoseconds, on the same clock as the `now` argument of `handle`. Handling any event may change the deadline.
         """
-        ...
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         """Handle one event, and return the I/O actions to perform, in order.
 
         This method never raises because of input from a socket, a user's function or the registry.
         """
-        ...
 
 
 class FastPath(Protocol):
@@ -53,7 +51,6 @@ class FastPath(Protocol):
         """Return the I/O actions that the full state machine would return for the event, or None if the event must be
         passed to the full state machine.
         """
-        ...
 
     def finish_bookkeeping(self) -> int:
         """Do the deferred bookkeeping for the event that `handle` has just accepted. Call this method after performing
@@ -62,4 +59,3 @@ class FastPath(Protocol):
         Returns the time of the earliest timer that the event may have set, or `NEVER_NS`. Handling the event sets no
         timer earlier than the returned time, so the caller does not need to recompute the state machine's `deadline`.
         """
-        ...

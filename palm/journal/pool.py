@@ -40,7 +40,6 @@ class Connection(Transaction, Protocol):
 
     def confirm(self) -> None:
         """Roll back, and wait until all that this connection has seen is durable. Raises if it may be out of date."""
-        ...
 
 
 class Database(Protocol):

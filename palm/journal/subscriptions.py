@@ -23,7 +23,6 @@ class Listener(Protocol):
 
     def receive(self) -> list[str]:
         """Return the notifications that have arrived. If there are none, check that more can still arrive."""
-        ...
 
     def close(self) -> None: ...
 

@@ -51,15 +51,12 @@ class Parent(Protocol):
 
     def on_loaded(self) -> None:
         """Called when a child with a `Catalog` has repeated its parent's start-up, and is about to run the checks."""
-        ...
 
     def on_ready(self) -> None:
         """Called when the child has run `on_start` and is ready for work."""
-        ...
 
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         """Called just before the function runs for this message, but only if `ChildConfig.reports_starts` is set."""
-        ...
 
     def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
         """Called when more of the child's calls have finished, with one outcome per message, in order.
@@ -67,7 +64,6 @@ class Parent(Protocol):
         `duration_ns` is the total run time of those calls (ns), or 0 if unknown. `is_idle` is true if the child is
         ready for more work.
         """
-        ...
 
     def on_yielded(self, header: Header, sequence: int, index: int, result: bytes | tuple[str, bytes]) -> None:
         """Called when the function has yielded a result for this message and is still running.
@@ -75,32 +71,26 @@ class Parent(Protocol):
         `index` counts the message's results from 0. This callback is used only if `header` asks for results to be
         streamed as they are yielded.
         """
-        ...
 
     def on_cleanup(self, header: Header, sequence: int) -> None:
         """Called when the function has seen that this message is cancelled, and may be cleaning up. Called again
         while it waits for a nested call.
         """
-        ...
 
     def on_logged(self, record: LogRecord) -> None:
         """Called when code in the child process has logged this record."""
-        ...
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         """Called when user code has reached the fault injection point `mark(name)` while handling this message."""
-        ...
 
     def on_progress(self, fence: bytes, stage: int, value: bytes) -> None:
         """Called when a task's function has set its progress. See `ProgressCallback`."""
-        ...
 
     def on_died(self, cause: str) -> None:
         """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 
         `cause` describes the exit for a log message, as a phrase such as "was killed by SIGSEGV".
         """
-        ...
 
 
 MarkCallback = Callable[[str, Header | None, int], None]
@@ -142,7 +132,6 @@ class Child(Protocol):
 
         For a batch function, `sizes` is the number of messages in each call.
         """
-        ...
 
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
@@ -152,7 +141,6 @@ class Child(Protocol):
         This method is for functions with `Options.shares_process`. Call this method only after the child has finished
         all calls that were passed to `submit`. The `ended` callback is not called if the child dies first.
         """
-        ...
 
     def withdraw_unstarted(self) -> int:
         """Take back the calls that the child process has not started. Return how many calls were taken back, counted
@@ -161,19 +149,15 @@ class Child(Protocol):
         The outcomes of finished calls are reported to the parent before this method returns. This method also works
         after the child has died.
         """
-        ...
 
     def cancel(self, notice: Notice) -> None:
         """Notify the running call. Repeating a notice has no effect."""
-        ...
 
     def kill(self) -> None:
         """Kill the process immediately. `Parent.on_died` is called once it has exited."""
-        ...
 
     def end(self) -> None:
         """Ask the child to finish its work, run `on_stop` and exit. `Parent.on_died` is called once it has exited."""
-        ...
 
 
 StartChild = Callable[[ChildConfig, Parent], Child]

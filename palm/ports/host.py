@@ -19,7 +19,6 @@ class Timer(Protocol):
         """Cancel the timer, so that its callback does not run. This method does nothing if the callback has already
         run.
         """
-        ...
 
 
 class Task(Protocol):
@@ -27,7 +26,6 @@ class Task(Protocol):
 
     def cancel(self) -> None:
         """Raise `Host.cancelled` in the coroutine, at the point where it is waiting."""
-        ...
 
     @property
     def done(self) -> bool: ...
@@ -43,14 +41,12 @@ class Signal(Protocol):
         """Wake the thread that is waiting for this signal. If no thread is waiting, the next wait returns immediately.
         Thread-safe.
         """
-        ...
 
     def wait(self, timeout_s: float | None) -> bool:
         """Wait until the signal is set, then reset it and return True. Return False if `timeout_s` seconds pass first.
 
         In the simulator, waiting advances the simulation.
         """
-        ...
 
 
 class CancelItems(Protocol):
@@ -80,7 +76,6 @@ class Executor(Protocol):
         some of the results, so that finished items do not wait long for the rest. In the simulator, the clock advances
         for each item by that item's run time, rather than once for all items.
         """
-        ...
 
     def execute_async(
         self,
@@ -97,7 +92,6 @@ class Executor(Protocol):
         cancellation and return an outcome anyway. This method returns a function that cancels items. Items that are
         cancelled before they start get None as their outcome.
         """
-        ...
 
     def execute_in_threads(
         self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
@@ -106,21 +100,17 @@ class Executor(Protocol):
 
         `run` must be thread-safe. The caller is responsible for limiting concurrency.
         """
-        ...
 
     def busy_ns(self) -> int:
         """Return a clock (ns) that advances while `execute` is running an item. It may stop at other times, such as
         while work waits for a thread to be scheduled.
         """
-        ...
 
     def state(self) -> Mapping[str, int]:
         """Return diagnostic counters for the work in progress. The counter names depend on the implementation."""
-        ...
 
     async def aclose(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` for running work to finish. Return False if some is still running."""
-        ...
 
 
 class Host(Protocol):
@@ -142,42 +132,34 @@ class Host(Protocol):
         """Return this process's monotonic time (ns). The value cannot be compared with monotonic times from other
         processes.
         """
-        ...
 
     def wall(self) -> int:
         """Return the wall-clock time, in ns since the Unix epoch. It can jump, so use `now` for timeouts."""
-        ...
 
     def rng(self, name: str, ordinal: int = 0) -> Random:
         """Return the random number generator that is identified by the given name and ordinal number. In the simulator,
         its output depends on the run's seed.
         """
-        ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Schedule the callback to run after the current one. Callbacks run in the order they were scheduled."""
-        ...
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
         """Schedule the callback to run when `now()` reaches `when` (ns)."""
-        ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
         """Run a coroutine as a background task.
 
         An unhandled exception in the task is treated as a bug: the exception is reported, and this `Host` stops.
         """
-        ...
 
     async def sleep(self, duration: int) -> None:
         """Sleep for `duration` ns."""
-        ...
 
     def submit(self, callback: Callable[[], None]) -> None:
         """Schedule the callback to run on the event loop. Unlike `call_soon`, this method may be called from any
         thread.
         """
-        ...
 
     def hand_over(self, callback: Callable[[], None]) -> bool:
         """Like `submit`, for user code that will wait for the callback. The callback may run before this method
@@ -185,6 +167,5 @@ class Host(Protocol):
 
         Returns False, and does nothing, in a process that user code has forked.
         """
-        ...
 
     def executor(self, name: str) -> Executor: ...

@@ -78,13 +78,11 @@ class Transaction(Protocol):
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run one statement and return its rows. Use `RETURNING` to learn which rows a change affected."""
-        ...
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         """Run one statement for each row of parameters. Until the transaction has called `execute`, the statement may
         be buffered, in which case a later statement or the commit raises its error.
         """
-        ...
 
     def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
         """Run one statement, whose rows are not needed, before the next `execute` or the commit.
@@ -92,13 +90,11 @@ class Transaction(Protocol):
         PostgreSQL receives the deferred statements and the commit in one request. A process that freezes therefore
         never holds a lock that they take.
         """
-        ...
 
     def notify(self, channel: str, text: str = "") -> None:
         """Publish one short line of text on a notification channel. Subscribers in all processes receive the text, but
         only if the transaction commits.
         """
-        ...
 
 
 class Journal(Protocol):
@@ -107,7 +103,6 @@ class Journal(Protocol):
     @property
     def url(self) -> str:
         """The journal's URL without its password, for use in log and error messages."""
-        ...
 
     @property
     def dialect(self) -> Dialect: ...
@@ -115,13 +110,11 @@ class Journal(Protocol):
     @property
     def failures(self) -> tuple[type[Exception], ...]:
         """The exceptions with which a transaction can fail without rolling back the caller's own work."""
-        ...
 
     def now(self) -> float:
         """Return the Unix time, for comparison with times stored in the journal. In the simulator, this is simulated
         time.
         """
-        ...
 
     def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
         """Open a transaction that commits when the `with` block ends, and rolls back if the block raises.
@@ -139,7 +132,6 @@ class Journal(Protocol):
             JournalError: The database failed or refused a statement. If the commit raised the error and the error's
                 `reason` is "unavailable", the transaction may have been committed anyway.
         """
-        ...
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.
@@ -149,8 +141,6 @@ class Journal(Protocol):
         database. Notifications can also be lost silently, for example if the sender dies right after its commit. A
         subscriber must therefore also poll the journal periodically.
         """
-        ...
 
     def close(self) -> None:
         """End the subscriptions and close the idle connections. A later transaction connects again."""
-        ...

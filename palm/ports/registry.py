@@ -169,35 +169,29 @@ class Registry(Protocol):
 
     async def grant(self, ttl_s: int) -> Lease:
         """Create a lease with a time to live of at least `ttl_s` seconds. The registry chooses the lease's ID."""
-        ...
 
     async def keep_alive(self, lease: LeaseId) -> int:
         """Renew a lease once and return its new TTL in seconds. Raises `LeaseLost` if it has expired or been
         revoked.
         """
-        ...
 
     async def revoke(self, lease: LeaseId) -> None:
         """Revoke the lease and delete its keys in one revision. Raises `LeaseLost` if it no longer exists."""
-        ...
 
     async def get(self, prefix: str, *, at: Revision | None = None) -> Listing:
         """Return all records whose key starts with `prefix`. The records are read in pages, all at the same revision.
 
         With `at`, return the records of that earlier revision, or raise `Compacted`.
         """
-        ...
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:
         """Write one key. Raises `LeaseLost` if `lease` does not exist.
 
         The write is retried if the response is lost, so one call may create two revisions.
         """
-        ...
 
     async def delete(self, key: str) -> int:
         """Delete one key and return the number of deleted keys, 0 or 1."""
-        ...
 
     async def transact(
         self, compare: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()
@@ -208,16 +202,12 @@ class Registry(Protocol):
         If the transaction may have reached the registry but no response arrives, this method raises `Indefinite` and
         does not retry.
         """
-        ...
 
     def watch(self, prefix: str, after: Revision) -> Watch:
         """Watch keys that start with `prefix` for changes at revisions greater than `after`."""
-        ...
 
     async def usage(self) -> StorageUsage:
         """Return the database size and the quota of the etcd member that this client is connected to."""
-        ...
 
     async def aclose(self) -> None:
         """Close all watches and connections. Leases are left to expire; revoke them first to end them sooner."""
-        ...

@@ -38,7 +38,6 @@ class Storage(Protocol):
 
         Raises StorageError if the directory is missing, read-only, in use or damaged.
         """
-        ...
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         """Start writing the changes atomically, and return immediately.
@@ -47,8 +46,6 @@ class Storage(Protocol):
         machine. If the write fails, `done` receives the reason, and nothing has been written. Commits complete in the
         order in which they were started. `done` is never called before this method returns.
         """
-        ...
 
     async def aclose(self) -> None:
         """Finish pending commits and release the directory. No `done` callback is called afterwards."""
-        ...

@@ -105,7 +105,6 @@ class SkewedClock(Protocol):
 
     def add_drift(self, ppm: int) -> None:
         """Add `ppm` parts per million to the clock's current drift."""
-        ...
 
 
 class ProcessFaults(Protocol):
@@ -116,11 +115,9 @@ class ProcessFaults(Protocol):
 
     def slow(self, delay: Distribution) -> ActionResult:
         """Make the process take longer to handle each message, by a time sampled from the distribution `delay`."""
-        ...
 
     def refuse_writes(self) -> ActionResult:
         """Make the registry (etcd) reject every write request that this process sends."""
-        ...
 
 
 class ConnectionFaults(Protocol):
@@ -128,15 +125,12 @@ class ConnectionFaults(Protocol):
 
     def reset(self, link: Ends) -> ActionResult:
         """Break the open connections on the given network links."""
-        ...
 
     def drop_watches(self) -> ActionResult:
         """Break each registry connection on which a client has an open etcd watch."""
-        ...
 
     def lag_watches(self, by_ns: int) -> ActionResult:
         """Delay all etcd watch events by `by_ns` nanoseconds."""
-        ...
 
 
 class PointReached(RuntimeError):
@@ -163,7 +157,6 @@ class Instance(Protocol):
     @property
     def is_draining(self) -> bool:
         """Whether the instance's current process has been asked to shut down gracefully."""
-        ...
 
 
 A = TypeVar("A", bound=Instance)
@@ -173,28 +166,23 @@ A_contra = TypeVar("A_contra", bound=Instance, contravariant=True)
 class InstanceFaults(Protocol[A_contra]):
     def start(self, instance: A_contra) -> None:
         """Start a new process for an instance that is down, or resume a suspended one."""
-        ...
 
     def crash(self, instance: A_contra) -> None:
         """Kill the server instance's process, unless it is already down."""
-        ...
 
     def suspend(self, instance: A_contra) -> None:
         """Suspend the server instance's process, keeping its memory but breaking its connections. Nothing happens if
         the process is down.
         """
-        ...
 
     def drain(self, instance: A_contra) -> None:
         """Shut the server instance's process down gracefully, unless it is already down or shutting down."""
-        ...
 
     def freeze(self, instance: A_contra) -> Callable[[], None]:
         """Freeze a running process, and return a callable that resumes it.
 
         The callables returned for the same process compare equal, which lets the caller detect overlapping freezes.
         """
-        ...
 
     def upgrade(self, instances: Sequence[A_contra], server_class: CodeRef) -> None:
         """Gracefully stop the given instances, and start replacement processes that run the server class
@@ -202,29 +190,23 @@ class InstanceFaults(Protocol[A_contra]):
 
         If an upgraded instance is restarted later, it also runs the new server class.
         """
-        ...
 
     def scale(self, server: str, count: int) -> int:
         """Start or gracefully stop instances of a server until their number equals `count`. Returns how many instances
         were started or stopped.
         """
-        ...
 
     def expire(self, instances: Sequence[A_contra]) -> ActionResult:
         """Expire the etcd leases of the given server instances."""
-        ...
 
     def fill_disks(self, instances: Sequence[A_contra]) -> ActionResult:
         """Simulate a full disk, so that the given server instances cannot write their key-value stores to disk."""
-        ...
 
     def cancel(self, job: str) -> ActionResult:
         """Cancel a job, and return a result that reports how many of its messages were still unfinished."""
-        ...
 
     def revoke(self, step: str, job: str) -> ActionResult:
         """Revoke the membership of the job's clients in the secure cluster."""
-        ...
 
 
 # -- the registry -----------------------------------------------------------------------------------------------------
@@ -240,22 +222,18 @@ class RegistryFaults(Protocol):
     @property
     def members(self) -> int:
         """The number of etcd members."""
-        ...
 
     def stop(self) -> ActionResult:
         """Stop all etcd members, keeping their data."""
-        ...
 
     def back_up(self) -> ActionResult:
         """Back up the registry's data. If the `lose_data` method later discards the data, etcd restarts from this
         backup."""
-        ...
 
     def lose_data(self) -> ActionResult:
         """Stop all etcd members and discard their data. The members restart from the last backup, or with no data if
         there is no backup.
         """
-        ...
 
     def crash(self, step: str, target: Target) -> ActionResult: ...
 
@@ -265,26 +243,20 @@ class RegistryFaults(Protocol):
 
     def lose_quorum(self) -> ActionResult:
         """Make the registry lose its quorum."""
-        ...
 
     def compact(self) -> ActionResult:
         """Compact etcd's whole revision history."""
-        ...
 
     def fill_disk(self) -> ActionResult:
         """Reject writes, as etcd does when it is over its quota."""
-        ...
 
     def drop_write_replies(self, step: str, writes: int, applied: Applied) -> ActionResult:
         """Drop the registry's replies to the next `writes` write requests. The argument `applied` selects whether all,
         none or some of the unanswered writes take effect.
         """
-        ...
 
     def refuse_users(self) -> ActionResult:
         """Reject all users, as if their passwords had changed."""
-        ...
 
     def administer(self, step: str, task: AdminTask) -> ActionResult:
         """Run an administrative task in the background, in a client that connects only to the registry."""
-        ...

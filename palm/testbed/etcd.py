@@ -59,29 +59,23 @@ class EtcdMember(Protocol):
 
     def start(self) -> None:
         """Start the etcd member with its existing data, without waiting until it is ready."""
-        ...
 
     def kill(self) -> None:
         """Kill the etcd member with SIGKILL. Does nothing if the member is not running."""
-        ...
 
     def freeze(self) -> None:
         """Pause the etcd member with SIGSTOP. The member's connections stay open, but it answers no requests."""
-        ...
 
     def thaw(self) -> None:
         """Resume the etcd member after `freeze`. Does nothing if the member is not frozen."""
-        ...
 
     def back_up(self) -> None:
         """Back up the member's current data, so that `lose_data` can restore it."""
-        ...
 
     def lose_data(self) -> None:
         """Replace the etcd member's data with the last backup, or delete the data if there is no backup. The member
         must be stopped.
         """
-        ...
 
     def last_output(self) -> str: ...
 

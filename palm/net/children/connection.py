@@ -71,7 +71,6 @@ class CallCodec(Protocol):
 
     def init_message(self) -> bytes:
         """Encode the message that tells the child process to create its server object."""
-        ...
 
     def encode_work(
         self,
@@ -82,13 +81,11 @@ class CallCodec(Protocol):
         concurrent: bool = False,
     ) -> bytes:
         """Encode the calls passed to `palm.ports.child.Child.submit` or `start_call` as a message for the child."""
-        ...
 
     def convert_outcomes(
         self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
         """Convert the outcomes that the child sent to the form that `palm.runtime.user_code.runner` returns."""
-        ...
 
 
 class LanguageAdapter(CallCodec, Protocol):
@@ -96,10 +93,8 @@ class LanguageAdapter(CallCodec, Protocol):
 
     def connect(self) -> ChildConnection:
         """Create the sockets and pipes for a child process that is about to start."""
-        ...
 
     def handle_message(
         self, message: AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
         """Handle a language-specific message from the child process. Call `send` to send a reply to the child."""
-        ...

@@ -76,23 +76,19 @@ class DriverEvents(Protocol):
         """Called with the outcomes of calls that have ended. If `is_done` is true, the child process is ready for more
         calls.
         """
-        ...
 
     def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         """Called when the child process has sent a request, a log line or a yielded result. `context` describes the
         message that the user's function was handling at the time, or is None if that is unknown.
         """
-        ...
 
     def on_exiting(self, error: str) -> None:
         """Called when the child process will send nothing more and is expected to exit. `error` is non-empty if the
         process failed to start.
         """
-        ...
 
     def on_violation(self, violation: str) -> None:
         """Called when the child process has violated the protocol and must be killed."""
-        ...
 
 
 class WorkerDriver:

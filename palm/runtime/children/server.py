@@ -54,19 +54,15 @@ class Catalog(Protocol):
 
     def load(self, name: str) -> tuple[Options, Any]:
         """Import a task, and return its options and a value for `NamedChildren.preload`. It may raise anything."""
-        ...
 
     def options_for(self, payload: bytes) -> Options:
         """Return the options of a task that `load` has been called for."""
-        ...
 
     def on_killed(self, id: str) -> None:
         """Called when the process that ran this task was killed or has crashed. It must not raise."""
-        ...
 
     def check(self) -> None:
         """Do the part of the start-up that may import tasks, and so is left to the processes that run them."""
-        ...
 
 
 def question(peer: Peer, name: str, id: str) -> ChildMessages:

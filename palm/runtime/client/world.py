@@ -32,13 +32,11 @@ class Feed(Protocol):
         Reading stops early once the total size of all payloads read so far reaches `until_bytes`. The payloads that
         were requested but not read are then no longer considered requested. Call this method on the event loop thread.
         """
-        ...
 
     def stop(self) -> None:
         """Stop reading from the iterable. If the iterable is a generator, it is closed on the thread that was running
         it.
         """
-        ...
 
 
 class ClientWorld(Protocol):
@@ -54,7 +52,6 @@ class ClientWorld(Protocol):
         The `ready` callback is then called on the event loop thread. The callback receives the engine if the engine
         started, and the error otherwise.
         """
-        ...
 
     def submit(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the client's event loop thread. Inside a `with blocking_call()` block, `callback` is
@@ -62,7 +59,6 @@ class ClientWorld(Protocol):
 
         Use this method only after the engine has started. Raises ClientClosed if `end` or `stop` has been called.
         """
-        ...
 
     def shield(self, work: Callable[[], Value], *, from_ctrl_c: bool = True) -> Value:
         """Call `work` where no signal handler can interrupt it, which may be on another thread, and return its value.
@@ -70,7 +66,6 @@ class ClientWorld(Protocol):
         If a handler raises, the caller gets that exception at once, and `work` continues. With `from_ctrl_c=False`, a
         program that has installed no handler saves the thread switch.
         """
-        ...
 
     def can_use_engine(self) -> bool:
         """Whether the calling thread may use the engine directly, without `submit`.
@@ -78,15 +73,12 @@ class ClientWorld(Protocol):
         Direct use is allowed inside a `with blocking_call()` block, and when the engine runs on the caller's own event
         loop. An implementation can always safely return False.
         """
-        ...
 
     def ignores_affinity(self, key: bytes) -> bool:
         """Whether the next call with this affinity key is sent without it, which only happens in a test."""
-        ...
 
     def has_other_callers(self) -> bool:
         """Whether another thread is in a `with blocking_call()` block, so that more calls will probably follow."""
-        ...
 
     def create_signal(self) -> Signal: ...
 
@@ -97,7 +89,6 @@ class ClientWorld(Protocol):
         method only after the engine has started. The calling thread may run the engine's event loop while it waits for
         the answer. That thread must therefore do nothing inside the `with` block except make the request and wait.
         """
-        ...
 
     def feed(
         self,
@@ -111,7 +102,6 @@ class ClientWorld(Protocol):
         The `offer` callback receives the payloads in order. The `ended` callback is called once after the last payload,
         with the exception that `source` raised, if any. `offer` and `ended` both run on the event loop thread.
         """
-        ...
 
     def spawn(self, name: str, body: Callable[[], None]) -> None:
         """Run `body`, which must not raise, on a new daemon thread of the client's process.
@@ -119,7 +109,6 @@ class ClientWorld(Protocol):
         The thread may block, and may use `time`, `threading` and the journal database. The simulator replaces the
         clock, threads and the journal with simulated versions.
         """
-        ...
 
     @property
     def can_block(self) -> bool:
@@ -129,22 +118,18 @@ class ClientWorld(Protocol):
         A thread started by `spawn` may make such calls. In the simulator, the thread that runs the test may not make
         them.
         """
-        ...
 
     def journal(self, url: str) -> Journal:
         """Return the journal (the database for named jobs) at `url`, without connecting to it. An empty `url` selects
         the default journal. The simulator returns the same journal for every URL.
         """
-        ...
 
     def end(self) -> None:
         """Close the client engine and its event loop, waiting for a few seconds at most. Do not call this method on the
         event loop thread.
         """
-        ...
 
     def stop(self, stopped: Callable[[], None]) -> None:
         """Start closing the client engine and its event loop, and return without waiting. The `stopped` callback is
         called, on any thread, once everything is closed.
         """
-        ...

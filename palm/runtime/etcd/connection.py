@@ -56,15 +56,12 @@ class Connection(Protocol):
         If `require_leader` is true, an etcd member that has no leader rejects the request immediately instead of
         waiting for an election.
         """
-        ...
 
     def watch(self, request: wire.WatchCreateRequest, token: str) -> WatchStream:
         """Open a gRPC stream that carries a single etcd watch."""
-        ...
 
     async def aclose(self) -> None:
         """Close the connection. All pending and future calls and streams on the connection return a `Failure`."""
-        ...
 
 
 class WatchStream(Protocol):
@@ -72,7 +69,6 @@ class WatchStream(Protocol):
         """Return the next response from the watch stream. The first response says whether etcd accepted the watch.
         After a `Failure` has been returned, the stream is closed.
         """
-        ...
 
     def close(self) -> None: ...
 
@@ -102,4 +98,3 @@ class Scheduler(Protocol):
 
     def random(self) -> float:
         """Return a uniform random number in [0, 1)."""
-        ...

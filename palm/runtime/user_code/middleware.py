@@ -115,7 +115,6 @@ class Tracing(Protocol):
         """Return a context manager to wrap one call of a function that takes batches. `contexts` has one
         `contextvars.Context` per message, in which `around_function` has already been called.
         """
-        ...
 
     def around_call(self, call: Any) -> object: ...
 

@@ -33,7 +33,6 @@ class SharedResources(Protocol):
 
         The `stopped` callback is called once the resource is closed, and may be called on any thread.
         """
-        ...
 
 
 class TaskDispatcher(Protocol):

@@ -24,7 +24,6 @@ class Testbed(InstanceFaults[A], Protocol[A]):
     @property
     def instances(self) -> Mapping[str, Sequence[A]]:
         """The instances of each server."""
-        ...
 
     @property
     def registry(self) -> RegistryFaults: ...
@@ -33,30 +32,24 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         """Return a sequence with the server's most recently elected leader, or an empty sequence if there has been no
         election.
         """
-        ...
 
     def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[A]) -> ActionResult:
         """Inject a fault, such as clock drift, inside the process of each of the given server instances. Instances that
         are not running are skipped.
         """
-        ...
 
     def inject_into_network(self, step: str, fault: NetworkFault) -> ActionResult:
         """Inject a fault, such as a partition or a reset, into the links or open connections of all processes."""
-        ...
 
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
         """Inject a fault that only the simulator supports, such as a failure of a simulated external service or of an
         I/O operation in user code.
         """
-        ...
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:
         """Arrange for a fault to be injected when user code calls `self.mark` with a matching name."""
-        ...
 
     def on_entry(self, entry: Entry) -> None:
         """Handle a `MARK` event that was just recorded. This method is called synchronously by the code that caused
         the event.
         """
-        ...

@@ -47,7 +47,6 @@ class Client(Protocol):
 
     def report_wait(self, holder: str) -> None:
         """Record in the timeline that the oldest pending request waits for a lock. `holder` describes who has it."""
-        ...
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
         """Send data to the client.
@@ -55,7 +54,6 @@ class Client(Protocol):
         `outcome` is a short summary of the reply, which is shown in the test's timeline. The caller should pass
         `outcome` only with the last part of the reply to the oldest pending request.
         """
-        ...
 
     def hang_up(self) -> None: ...
 
@@ -65,11 +63,9 @@ class Session(Protocol):
 
     def parse(self, data: bytes) -> Request | None:
         """Consume bytes from the client, and return the request if it is now complete, or otherwise None."""
-        ...
 
     def close(self) -> None:
         """Clean up after the client has disconnected."""
-        ...
 
 
 @dataclass(eq=False)

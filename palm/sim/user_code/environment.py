@@ -16,13 +16,11 @@ class Clock(Protocol):
 
     def wall(self) -> int:
         """Return the wall clock time, in nanoseconds since 1970."""
-        ...
 
     def monotonic(self) -> int: ...
 
     def pause(self, duration: int) -> None:
         """Sleep for `duration` ns of simulated time."""
-        ...
 
 
 class Environment(Clock, Protocol):
@@ -37,51 +35,41 @@ class Environment(Clock, Protocol):
     @property
     def process(self) -> object:
         """The simulated process that the user code runs in, or None if that process has not started yet."""
-        ...
 
     @property
     def world(self) -> object:
         """An object that identifies the simulation, or None if there is none yet."""
-        ...
 
     @property
     def machine(self) -> str:
         """The name of the simulated machine that the user code runs on."""
-        ...
 
     @property
     def refuses(self) -> bool:
         """Whether real sockets, subprocesses and signals are forbidden. Real sockets, subprocesses and signals are
         allowed only while a server file is being imported.
         """
-        ...
 
     @property
     def thread(self) -> threading.Thread | None:
         """The simulated thread that is running, or None for the main thread of the process."""
-        ...
 
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
         """Schedule `body` to run in a new simulated thread of the current process."""
-        ...
 
     def unspent_service_ns(self) -> int:
         """Return how much of the simulated processing time for the current message remains (ns)."""
-        ...
 
     def entropy(self, count: int) -> bytes:
         """Return `count` reproducible random bytes, as a replacement for `os.urandom`."""
-        ...
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         """Block the calling code until it is woken or `limit` ns have passed. This method appends a wake-up callback to
         the list `waiting`. Calling that callback ends the wait.
         """
-        ...
 
     def exit(self) -> NoReturn:
         """Kill the process at once."""
-        ...
 
 
 class _Thread(threading.local):

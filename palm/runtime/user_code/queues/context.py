@@ -30,7 +30,6 @@ class CallQueue(Protocol):
 
         Messages that run quickly may already have finished when this method returns.
         """
-        ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """Cancel those messages of the given batches that have not started and are no longer needed.
@@ -38,11 +37,9 @@ class CallQueue(Protocol):
         The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed. Also tell the
         running coroutines, with `Invocation.take_interrupt`.
         """
-        ...
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
         """Cancel as many of a batch's unstarted messages as possible, and report them as cancelled."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
