@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import IO, Self
 
@@ -64,12 +65,12 @@ def spooling_for(request: web.Request) -> Spooling:
     return Spooling.NONE
 
 
+@dataclass(eq=False)
 class SpoolSpace:
     """Tracks the total disk space used by request bodies that are buffered in temporary files."""
 
-    def __init__(self, limit_bytes: int = SPOOL_BYTES) -> None:
-        self.limit_bytes = limit_bytes
-        self.used_bytes = 0
+    limit_bytes: int = SPOOL_BYTES
+    used_bytes: int = 0
 
 
 class Upload:

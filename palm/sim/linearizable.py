@@ -12,6 +12,7 @@ the key may be in.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import inf
 from typing import Iterable, Literal, NamedTuple
 
@@ -164,6 +165,7 @@ def _next_states(states: frozenset[_State], operation: Operation, clock_error: i
     return frozenset(after)
 
 
+@dataclass(eq=False, slots=True)
 class _Event:
     """A node of a doubly linked list that represents either the start (call) or the end (return) of a store operation.
 
@@ -171,16 +173,13 @@ class _Event:
     are restored when the search backtracks.
     """
 
-    __slots__ = ("index", "match", "before", "after")
-
-    def __init__(self, index: int) -> None:
-        self.index = index
-        self.match: _Event | None = None
-        """The matching return event if this event is the call of an operation, or None if this event is itself a
-        return.
-        """
-        self.before: _Event | None = None
-        self.after: _Event | None = None
+    index: int
+    match: _Event | None = None
+    """The matching return event if this event is the call of an operation, or None if this event is itself a
+    return.
+    """
+    before: _Event | None = None
+    after: _Event | None = None
 
 
 class _Search:

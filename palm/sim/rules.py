@@ -84,20 +84,18 @@ class Rule:
     _held: list[Callable[[], None]] = field(default_factory=list)
 
 
+@dataclass(eq=False, slots=True)
 class FrameFate:
     """The delay, loss and duplication of one network frame, as decided by its link's settings and by any active
     faults.
     """
 
-    __slots__ = ("copies", "delay", "lost", "rate", "shuffled", "size")
-
-    def __init__(self, delay: int, rate: int | None) -> None:
-        self.delay = delay
-        self.rate = rate
-        self.size = 0
-        self.copies = 1
-        self.shuffled = False
-        self.lost = ""
+    delay: int
+    rate: int | None
+    size: int = 0
+    copies: int = 1
+    shuffled: bool = False
+    lost: str = ""
 
 
 class Action(Protocol):

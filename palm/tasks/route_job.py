@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Callable, Collection, Sequence
 
 import msgspec
@@ -26,14 +27,14 @@ SEND_NS = 1_000_000_000
 """How long a claim may wait for an instance to accept it, before it is undone."""
 
 
+@dataclass(eq=False)
 class _Sent:
     """A claim, with the outcomes of its messages. It has several if its task was split."""
 
-    def __init__(self, claim: Claim, sequences: range, peer: Peer | None) -> None:
-        self.claim = claim
-        self.sequences = sequences
-        self.peer = peer
-        self.ended: dict[int, tuple[int, Payload]] = {}
+    claim: Claim
+    sequences: range
+    peer: Peer | None
+    ended: dict[int, tuple[int, Payload]] = field(default_factory=dict)
 
 
 class RouteJob:

@@ -7,6 +7,7 @@ fragments are used on fast connections.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Callable, Final
 
 from palm.core.message import Peer
@@ -42,24 +43,22 @@ def can_reassemble(peer: Peer) -> bool:
     return peer.endswith(_REASSEMBLY_SUFFIX)
 
 
+@dataclass(eq=False, slots=True)
 class Fragmenter:
     """Splits the payloads for one peer into fragments, adapting the fragment size to the speed of the connection.
 
     All time arguments are in nanoseconds on a monotonic clock.
     """
 
-    __slots__ = ("_has_left_host", "_part_bytes", "_sent_bytes", "_measured_since")
-
-    def __init__(self) -> None:
-        self._part_bytes = PART_BYTES
-        self._measured_since = 0
-        """The time at which the current measurement of the connection's speed began."""
-        self._sent_bytes = 0
-        """The number of payload bytes sent since the current speed measurement began."""
-        self._has_left_host: Callable[[], bool] | None = None
-        """A function used to measure the connection's speed. It reports whether the first `FAST_BYTES` bytes of the
-        current measurement have left the machine. This attribute is None until `FAST_BYTES` bytes have been sent.
-        """
+    _part_bytes: int = PART_BYTES
+    _measured_since: int = 0
+    """The time at which the current measurement of the connection's speed began."""
+    _sent_bytes: int = 0
+    """The number of payload bytes sent since the current speed measurement began."""
+    _has_left_host: Callable[[], bool] | None = None
+    """A function used to measure the connection's speed. It reports whether the first `FAST_BYTES` bytes of the
+    current measurement have left the machine. This attribute is None until `FAST_BYTES` bytes have been sent.
+    """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
         """Return the fragments of a payload that is about to be sent."""

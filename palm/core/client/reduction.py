@@ -13,6 +13,7 @@ called a *round*, and is carried out by `palm.core.client.reduction_merge`.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Iterator, NamedTuple
 
@@ -47,21 +48,19 @@ MergeFailure = tuple[Payload, int]
 """The payload and status of a failed merge of partial results."""
 
 
+@dataclass(eq=False, slots=True)
 class Partial:
     """A partial result of a reduction. `table` holds the encoded values, or None while a merge is still computing them.
     If that merge failed, `failure` holds the failure's payload and status.
     """
 
-    __slots__ = ("table", "level", "failure", "is_large", "is_final")
-
-    def __init__(self, table: list[bytes] | None, level: int = 0) -> None:
-        self.table = table
-        self.level = level
-        self.failure: MergeFailure | None = None
-        self.is_large = False
-        """Whether it is merged from a map-reduce's tables that are too large for one worker to decode at once."""
-        self.is_final = False
-        """Whether its values are the results of a map-reduce's `finish`."""
+    table: list[bytes] | None
+    level: int = 0
+    failure: MergeFailure | None = None
+    is_large: bool = False
+    """Whether it is merged from a map-reduce's tables that are too large for one worker to decode at once."""
+    is_final: bool = False
+    """Whether its values are the results of a map-reduce's `finish`."""
 
     @property
     def is_busy(self) -> bool:
@@ -92,18 +91,16 @@ class Group(NamedTuple):
     failure: MergeFailure | None
 
 
+@dataclass(eq=False, slots=True)
 class _Range:
     """A range of consecutive messages that have all ended or been combined into partial results. `partials` lists the
     range's partial results in message order.
     """
 
-    __slots__ = ("first", "stop", "absorbed", "partials")
-
-    def __init__(self, first: int, stop: int, absorbed: int, partials: list[Partial]) -> None:
-        self.first = first
-        self.stop = stop
-        self.absorbed = absorbed
-        self.partials = partials
+    first: int
+    stop: int
+    absorbed: int
+    partials: list[Partial]
 
 
 class Reduction:

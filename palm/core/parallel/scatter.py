@@ -10,7 +10,7 @@ the message fails. Results of parts that arrive after their message has ended ar
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any, Collection, Iterable, NamedTuple, Sequence
 
@@ -72,24 +72,22 @@ class _NewTask(NamedTuple):
     payloads: list[Payload]
 
 
+@dataclass(eq=False, slots=True)
 class ScatterUpdate:
     """Collects the changes that result from handling one event in a scatter-gather server: tasks to queue, tasks to
     cancel, and messages that have ended.
     """
 
-    __slots__ = ("_tasks", "cancelled_tasks", "late_results", "_ended")
-
-    def __init__(self) -> None:
-        self._tasks: dict[tuple[int, TaskKind, int | None, int, tuple[Death, ...]], _NewTask] = {}
-        """The new tasks, by the fields that the messages in one batch must share."""
-        self.cancelled_tasks: list[tuple[Header, list[int]]] = []
-        """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
-        self.late_results = 0
-        """The number of results from workers that arrived too late to be used."""
-        self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
-        """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` effect that
-        queued them.
-        """
+    _tasks: dict[tuple[int, TaskKind, int | None, int, tuple[Death, ...]], _NewTask] = field(default_factory=dict)
+    """The new tasks, by the fields that the messages in one batch must share."""
+    cancelled_tasks: list[tuple[Header, list[int]]] = field(default_factory=list)
+    """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
+    late_results: int = 0
+    """The number of results from workers that arrived too late to be used."""
+    _ended: dict[int, tuple[list[int], list[Payload], list[int]]] = field(default_factory=dict)
+    """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` effect that
+    queued them.
+    """
 
     @property
     def new_tasks(self) -> list[Task]:

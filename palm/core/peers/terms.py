@@ -25,6 +25,8 @@ instance that knows about both of them reads the registry and starts a new elect
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 LEASE_MARGIN_NS = 500_000_000
 """A safety margin: a leader stops leading this long before its registry lease can expire."""
 
@@ -39,18 +41,16 @@ freeze.
 """
 
 
+@dataclass(eq=False, slots=True)
 class Leadership:
     """Tracks the highest known election term of a server, and whether this instance is the leader in that term."""
 
-    __slots__ = ("latest", "term", "until")
-
-    def __init__(self) -> None:
-        self.latest = 0
-        """The highest election term seen from any source."""
-        self.term = 0
-        """The latest election term in which this instance was the leader, or 0 if it has never been elected."""
-        self.until = 0
-        """The time at which this instance's leadership ends, by its own clock."""
+    latest: int = 0
+    """The highest election term seen from any source."""
+    term: int = 0
+    """The latest election term in which this instance was the leader, or 0 if it has never been elected."""
+    until: int = 0
+    """The time at which this instance's leadership ends, by its own clock."""
 
     def observe_term(self, term: int) -> bool:
         """Record an election term seen in a message or in the registry. Returns False if a later term is already known,

@@ -4,6 +4,7 @@ together are counted in one step.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Sequence
 
 from palm.core.message import STOPPED, Failure, FunctionCounts, Payload, Status
@@ -16,60 +17,45 @@ MS = 1_000_000
 _FAILURES = {Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE}
 
 
+@dataclass(eq=False, slots=True)
 class FunctionStats:
     """The statistics of one function. A message's latency is measured from its arrival at the instance until it
     finishes, so the latency includes time spent in the queue.
     """
 
-    __slots__ = (
-        "count",
-        "failed",
-        "in_flight",
-        "latency",
-        "max_latency_ns",
-        "total_latency_ns",
-        "run_time_ns",
-        "retried",
-        "retry_due",
-        "repeated_retry_due",
-        "_queued_us",
-        "_error",
-    )
+    count: int = 0
+    """The number of messages that have finished. A message that was cancelled or returned to its sender before it
+    ran is not counted.
+    """
+    failed: int = 0
+    """The number of finished messages whose function raised an exception, timed out, or crashed its child
+    process.
+    """
+    in_flight: int = 0
+    """Messages that are running or waiting for the function."""
+    latency: Quantiles = field(default_factory=Quantiles)
+    max_latency_ns: int = 0
+    """The longest latency (ns)."""
+    total_latency_ns: int = 0
+    """The sum of all latencies (ns)."""
+    run_time_ns: int = 0
+    """The total time spent in the function itself (ns). For a function that takes batches, the duration of each
+    call is added once for every message in the batch.
 
-    def __init__(self) -> None:
-        self.count = 0
-        """The number of messages that have finished. A message that was cancelled or returned to its sender before it
-        ran is not counted.
-        """
-        self.failed = 0
-        """The number of finished messages whose function raised an exception, timed out, or crashed its child
-        process.
-        """
-        self.in_flight = 0
-        """Messages that are running or waiting for the function."""
-        self.latency = Quantiles()
-        self.max_latency_ns = 0
-        """The longest latency (ns)."""
-        self.total_latency_ns = 0
-        """The sum of all latencies (ns)."""
-        self.run_time_ns = 0
-        """The total time spent in the function itself (ns). For a function that takes batches, the duration of each
-        call is added once for every message in the batch.
-
-        Callers must add a message's run time to this attribute before they call `record_ends` for that message.
-        """
-        self.retried = 0
-        self.retry_due = 0
-        """The time at which the latest scheduled retry is due. Until a retry is due, the message usually waits at its
-        sender and not in this instance.
-        """
-        self.repeated_retry_due = 0
-        """The time at which the latest scheduled retry is due, counting only messages that have failed more than
-        once.
-        """
-        self._queued_us = 0
-        self._error: tuple[Failure, int] | None = None
-        """The last error and its time."""
+    Callers must add a message's run time to this attribute before they call `record_ends` for that message.
+    """
+    retried: int = 0
+    retry_due: int = 0
+    """The time at which the latest scheduled retry is due. Until a retry is due, the message usually waits at its
+    sender and not in this instance.
+    """
+    repeated_retry_due: int = 0
+    """The time at which the latest scheduled retry is due, counting only messages that have failed more than
+    once.
+    """
+    _queued_us: int = 0
+    _error: tuple[Failure, int] | None = None
+    """The last error and its time."""
 
     @property
     def traceback(self) -> str:

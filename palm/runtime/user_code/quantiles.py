@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 
+
+@dataclass(eq=False, slots=True)
 class Quantiles:
     """Estimates quantiles of non-negative integers. An estimate is never below the true value, and at most 12.5% above
     it.
     """
 
-    __slots__ = ("count", "_buckets")
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._buckets: dict[int, int] = {}
+    count: int = 0
+    _buckets: dict[int, int] = field(default_factory=dict)
 
     def add(self, value: int, times: int = 1) -> None:
         self.count += times

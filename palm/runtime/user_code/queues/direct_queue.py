@@ -7,6 +7,7 @@ message.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,13 +20,13 @@ from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.runner import Runner
 
 
+@dataclass(eq=False)
 class DirectQueue:
     """A `CallQueue` that passes whole batches of messages to the executor."""
 
-    def __init__(self, context: CallContext, name: str, runner: Runner) -> None:
-        self.context = context
-        self.name = name
-        self.runner = runner
+    context: CallContext
+    name: str
+    runner: Runner
 
     def submit(self, effect: Invoke) -> None:
         context, indices = self.context, range(len(effect.batch.sequences))
