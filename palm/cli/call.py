@@ -44,6 +44,6 @@ def run(args: argparse.Namespace) -> int:
         elapsed_s = time.monotonic() - started_at
     if args.json:
         print(json.dumps({"route": stages(args.route), "result": as_json(result), "seconds": round(elapsed_s, 6)}))
-        return 0
-    write_payload(result)
+    else:
+        write_payload(result)
     return 0

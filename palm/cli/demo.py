@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import sysconfig
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.options import add_json_option
@@ -33,7 +32,7 @@ def run(args: argparse.Namespace) -> int:
     """
     from palm.demo.run import run_demo
 
-    signal.signal(signal.SIGTERM, _raise_interrupt)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     if not args.json:
         print_notice("demo", "starting a registry and two servers to analyse the Python standard library")
     try:
@@ -46,11 +45,6 @@ def run(args: argparse.Namespace) -> int:
     else:
         _print(report)
     return 0 if report.is_correct else 1
-
-
-def _raise_interrupt(number: int, frame: FrameType | None) -> None:
-    """Treat SIGTERM like Ctrl-C, so that the demo stops its child processes."""
-    raise KeyboardInterrupt
 
 
 def _entry(report: Report) -> dict[str, Any]:

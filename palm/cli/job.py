@@ -112,9 +112,9 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
             finally:
                 # Closing the client cancels the remaining messages, so that the final counts include them.
                 client.close()
+    except BrokenPipeError:
+        raise
     except (PalmError, OSError, TypeError) as error:
-        if isinstance(error, BrokenPipeError):
-            raise
         print_error("job", error, debug=args.debug)
         code = 1
     finally:

@@ -13,7 +13,7 @@ itself JSON, so that servers can report it and the journal can store it:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
@@ -92,13 +92,18 @@ def scalars_in(column_type: ColumnType) -> set[str]:
 
 def with_base64(column_type: ColumnType) -> ColumnType:
     """Return the type with all of its bytes in base64, as msgspec and files have them."""
+    return map_scalars(column_type, lambda scalar: "binary" if kind_of(scalar) == "binary" else scalar)
+
+
+def map_scalars(column_type: ColumnType, change: Callable[[ColumnType], ColumnType]) -> ColumnType:
+    """Return the type with `change` applied to each scalar type in it, except those of the keys of maps."""
     if isinstance(column_type, dict):
-        return {name: with_base64(member) for name, member in column_type.items()}
+        return {name: map_scalars(member, change) for name, member in column_type.items()}
     if isinstance(column_type, list):
-        return [with_base64(column_type[0])]
+        return [map_scalars(column_type[0], change)]
     if members := map_members(column_type):
-        return map_of(members[0], with_base64(members[1]))
-    return "binary" if kind_of(column_type) == "binary" else column_type
+        return map_of(members[0], map_scalars(members[1], change))
+    return change(column_type)
 
 
 def type_of_hint(hint: Any) -> ColumnType:

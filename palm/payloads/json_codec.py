@@ -45,7 +45,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
     classes = [part for part in nested_hints(hint, into_records=True) if isinstance(part, type)]
     has_bytes = any(kind in _BINARY for kind in classes)
-    schema = _json_schema(hint) if has_bytes else {}
+    schema = msgspec.json.schema(hint, schema_hook=lambda kind: {"type": "string"}) if has_bytes else {}
     has_times = any(map(time_class, classes))
     has_classes = any(map(_field_names, classes))
     with_defaults = [kind for kind in classes if _class_defaults(kind)]
@@ -251,10 +251,6 @@ _read_plain = msgspec.json.Decoder().decode
 def _describe_error(error: Exception) -> str:
     """Return the text of a msgspec error without the value that it quotes for an enum, a literal or a tag."""
     return re.sub(r"(?s)^(Invalid (?:enum )?value) .*?( - at `[^`]*`(?: in `[^`]*`)?)?$", r"\1\2", str(error))
-
-
-def _json_schema(hint: Any) -> marks.Json:
-    return msgspec.json.schema(hint, schema_hook=lambda kind: {"type": "string"})
 
 
 def _with_base64(payload: bytes, schema: marks.Json) -> bytes:

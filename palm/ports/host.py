@@ -117,10 +117,6 @@ class Host(Protocol):
     """A real or simulated process, as seen by the protocol code."""
 
     name: str
-    cancelled: type[BaseException]
-    """The exception raised in a cancelled coroutine: asyncio's CancelledError, or the simulator's equivalent. Code that
-    catches this exception must re-raise it after cleaning up.
-    """
 
     @property
     def transport(self) -> Transport: ...

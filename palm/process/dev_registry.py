@@ -16,6 +16,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
 from palm.net.children.fork_server import environment_with_palm
@@ -151,13 +152,10 @@ async def _registry_status() -> MemberStatus | None:
     """
     from palm.net.etcd.registry import EtcdRegistry
 
-    registry = EtcdRegistry(EtcdSettings(endpoints=(DEFAULT_ENDPOINT,), timeout_s=1.0))
-    try:
+    async with aclosing(EtcdRegistry(EtcdSettings(endpoints=(DEFAULT_ENDPOINT,), timeout_s=1.0))) as registry:
         while is_listening(DEFAULT_ENDPOINT):
             [status] = await registry.status()
             if status.version:
                 return status
             await asyncio.sleep(POLL_INTERVAL_S)
         return None
-    finally:
-        await registry.aclose()

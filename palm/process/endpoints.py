@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import closing, suppress
 from ipaddress import ip_address
 
 from palm.errors import RegistryRefused, RegistryUnavailable
@@ -34,17 +35,11 @@ async def wait_for_disconnect(endpoint: str) -> None:
     exits or drops the connection for being idle.
     """
     host, port = split(endpoint)
-    try:
+    with suppress(OSError):
         reader, writer = await asyncio.open_connection(host, port)
-    except OSError:
-        return
-    try:
-        while await reader.read(READ_BYTES):
-            pass
-    except OSError:
-        pass
-    finally:
-        writer.close()
+        with closing(writer):
+            while await reader.read(READ_BYTES):
+                pass
 
 
 async def reachable_ip(settings: EtcdSettings) -> str:

@@ -118,21 +118,21 @@ def _part_schema() -> Mapping[str, Any]:
     return {**schema, "additionalProperties": False, "minProperties": 2, "maxProperties": 2}
 
 
-def _mix_schema() -> Mapping[str, Any]:
-    return {"type": "array", "items": {"$ref": "#/$defs/part"}, "minItems": 1}
-
-
-def _empirical_schema() -> Mapping[str, Any]:
-    return {"anyOf": [dict(TEXT.schema()), dict(list_of(DURATION, min_items=1).schema())]}
-
-
 KINDS: Mapping[str, Parser[Distribution]] = {
     "fixed": Parser(DURATION.expected, lambda node: Fixed(DURATION.read(node)), DURATION.schema),
     "uniform": _distribution_parser(_UniformParameters, "uniform", lambda block: Uniform(block.low, block.high)),
     "normal": _distribution_parser(_NormalParameters, "normal", lambda block: Normal(block.mean, block.deviation)),
     "lognormal": _distribution_parser(_Quantiles, "lognormal", lambda block: LogNormal(block.p50, block.p99)),
-    "mix": Parser("a list of weighted components", _read_mix, _mix_schema),
-    "empirical": Parser("a list of times, or a file of them", _read_empirical, _empirical_schema),
+    "mix": Parser(
+        "a list of weighted components",
+        _read_mix,
+        lambda: {"type": "array", "items": {"$ref": "#/$defs/part"}, "minItems": 1},
+    ),
+    "empirical": Parser(
+        "a list of times, or a file of them",
+        _read_empirical,
+        lambda: {"anyOf": [dict(TEXT.schema()), dict(list_of(DURATION, min_items=1).schema())]},
+    ),
 }
 
 _DELAY: Parser[Distribution] = choice("a distribution of times", KINDS, bare="fixed")

@@ -438,9 +438,7 @@ class Connection:
     def _on_silence_timeout(self) -> None:
         self._silence = None
         self._count_partition_hit()
-        if self.out is not None and self.listener is not None:
-            self._notify_listener(self.listener, self.out)
-        self._on_disconnect(self._incarnation)
+        self.reset()
 
     def reset(self) -> None:
         """Break the connection so that both ends notice immediately. Data in transit is lost."""

@@ -20,7 +20,7 @@ from palm.ports.host import Executor
 from palm.ports.transport import Address
 from palm.sim.connections import Fabric
 from palm.sim.draws import ZERO, Distribution, DrawKey
-from palm.sim.kernel import NANOSECONDS, Cancelled, Future, Kernel, Task, Timer
+from palm.sim.kernel import NANOSECONDS, Future, Kernel, Task, Timer
 from palm.sim.processor import Processor
 from palm.sim.registry.client import SimRegistry
 from palm.sim.transport import SimTransport, TransportSettings
@@ -226,8 +226,6 @@ class Host:
         "transport",
         "on_fault_change",
     )
-
-    cancelled: type[BaseException] = Cancelled
 
     def __init__(
         self,

@@ -136,38 +136,26 @@ class Scheduler(Protocol):
 class Future(Generic[T]):
     """A result that any number of coroutines can await. If the result is set twice, the first value is kept."""
 
-    __slots__ = ("_error", "_value", "_waiters", "done")
+    __slots__ = ("_value", "_waiters", "done")
 
     def __init__(self) -> None:
         self.done = False
         self._value: T | None = None
-        self._error: BaseException | None = None
         self._waiters: list[Task] = []
 
     def set(self, value: T) -> None:
         """Set the value and wake the waiters in arrival order."""
         if not self.done:
             self._value = value
-            self._finish()
-
-    def fail(self, error: BaseException) -> None:
-        """Complete the future with `error`, which is raised in every coroutine that awaits the future."""
-        if not self.done:
-            self._error = error
-            self._finish()
+            self.done = True
+            waiters, self._waiters = self._waiters, []
+            for task in waiters:
+                task._wake()
 
     def value(self) -> T:
-        """Return the value or raise the error. The future must be done."""
+        """Return the value. The future must be done."""
         assert self.done, "the future is not done yet"
-        if self._error is not None:
-            raise self._error
-        return self._value  # type: ignore[return-value]  # a T once done without an error
-
-    def _finish(self) -> None:
-        self.done = True
-        waiters, self._waiters = self._waiters, []
-        for task in waiters:
-            task._wake()
+        return self._value  # type: ignore[return-value]  # a T once done
 
     def __await__(self) -> Generator[Future[T], None, T]:
         if not self.done:

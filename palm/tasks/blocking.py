@@ -33,7 +33,7 @@ _EDGES = "palm_task_dependencies"
 _LOCKED = "SELECT number FROM palm_tasks WHERE needs_check = 2 AND number {numbers}"
 """The tasks that `advance` has locked. No other transaction ever sees the value 2."""
 
-_SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
+SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
 _AFFECTED = (
     "SELECT number FROM palm_tasks WHERE number {numbers} "
     "UNION ALL SELECT task FROM palm_task_parents WHERE parent {numbers}"
@@ -59,15 +59,15 @@ def next_blocked(number: str) -> str:
     """Return the query for the oldest blocked task with the key of `task` whose row number is above `number`."""
     # With `is_blocked = 1`, PostgreSQL may walk the primary key, past the tasks of all other keys.
     is_later = f"(is_blocked, number) > (1, {number})"
-    return f"SELECT number {_SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
+    return f"SELECT number {SAME_KEY} AND finished_at IS NULL AND {is_later} ORDER BY is_blocked, number LIMIT 1"
 
 
 SPARE_SLOTS = (
     "SELECT MIN(slots) - COUNT(*) FROM ("
     "SELECT CASE WHEN task.key_holder IS NULL THEN COALESCE(task.key_limit, 1) ELSE 0 END AS slots "
     "UNION ALL SELECT CASE WHEN started_at IS NULL THEN 0 ELSE COALESCE(key_limit, 1) END "
-    f"{_SAME_KEY} AND finished_at IS NULL AND is_blocked = 0 "
-    f"UNION ALL SELECT COALESCE(key_limit, 1) {_SAME_KEY} AND key_holder IS NOT NULL "
+    f"{SAME_KEY} AND finished_at IS NULL AND is_blocked = 0 "
+    f"UNION ALL SELECT COALESCE(key_limit, 1) {SAME_KEY} AND key_holder IS NOT NULL "
     "AND (finished_at IS NOT NULL OR is_blocked = 1)) AS occupants"
 )
 """How many of its key's slots are left once `task` has one, or a negative number if it must wait. The three parts are

@@ -7,14 +7,12 @@ and so would never make an autoscaler start one.
 from __future__ import annotations
 
 from palm.ports.journal import Dialect
-from palm.tasks.blocking import SPARE_SLOTS, next_blocked
+from palm.tasks.blocking import SAME_KEY, SPARE_SLOTS, next_blocked
 from palm.tasks.transaction import listed_ids
 
-_SAME_KEY = "FROM palm_tasks WHERE namespace = task.namespace AND key = task.key"
-
 _HAS_TURN = (
-    f"task.number = (SELECT number {_SAME_KEY} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) "
-    f"AND NOT EXISTS (SELECT 1 {_SAME_KEY} AND key_holder IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
+    f"task.number = (SELECT number {SAME_KEY} AND finished_at IS NULL ORDER BY is_blocked, number LIMIT 1) "
+    f"AND NOT EXISTS (SELECT 1 {SAME_KEY} AND key_holder IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
     "AND key_holder IS NOT NULL)"
 )
 """The task is the oldest with its key, which no function holds unless its dispatcher has died."""

@@ -1,7 +1,7 @@
 """Helpers for tests that drive the simulator's kernel directly."""
 
 from palm.errors import HarnessError
-from palm.sim.kernel import FOREVER, Future, Kernel
+from palm.sim.kernel import FOREVER, Kernel
 
 
 def run_to_end(kernel: Kernel, coroutine, limit_ns: int = FOREVER):
@@ -9,13 +9,13 @@ def run_to_end(kernel: Kernel, coroutine, limit_ns: int = FOREVER):
 
     Raises HarnessError if it is still waiting when no events are left or the time `limit_ns` is reached.
     """
-    ended = Future()
+    results, errors = [], []
 
     async def follow() -> None:
         try:
-            ended.set(await coroutine)
+            results.append(await coroutine)
         except Exception as error:  # re-raised to the caller below
-            ended.fail(error)
+            errors.append(error)
 
     task = kernel.spawn(follow(), "complete")
     if not kernel.run_until(lambda: task.done, limit_ns):
@@ -23,7 +23,9 @@ def run_to_end(kernel: Kernel, coroutine, limit_ns: int = FOREVER):
         raise HarnessError(
             f"at {kernel.now} ns: the coroutine is still waiting, but no events are left or the time limit is reached"
         )
-    return ended.value()
+    if errors:
+        raise errors[0]
+    return results[0]
 
 
 def is_idle(kernel: Kernel) -> bool:

@@ -20,7 +20,7 @@ from palm.named_jobs.records import id_prefix, load_identified_results, pack
 from palm.named_jobs.row_values import as_text, decode_result, recode_row
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.payloads import marks
-from palm.payloads.column_types import ColumnType, kind_of, map_members, map_of
+from palm.payloads.column_types import ColumnType, kind_of, map_scalars
 from palm.payloads.declared import StringForm
 
 ID_HEADER = "palm-id"
@@ -183,13 +183,7 @@ def _in_json_form(payload: bytes, columns: dict[str, tuple[ColumnType, ColumnTyp
 
 def _with_marked_bytes(column_type: ColumnType) -> ColumnType:
     """Return the target for which `recode_row` marks bytes as base64. pydantic would otherwise take them for text."""
-    if isinstance(column_type, dict):
-        return {name: _with_marked_bytes(member) for name, member in column_type.items()}
-    if isinstance(column_type, list):
-        return [_with_marked_bytes(column_type[0])]
-    if members := map_members(column_type):
-        return map_of(members[0], _with_marked_bytes(members[1]))
-    return "binary[utf8]" if kind_of(column_type) == "binary" else None
+    return map_scalars(column_type, lambda scalar: "binary[utf8]" if kind_of(scalar) == "binary" else None)
 
 
 class _NewestRecords:

@@ -64,7 +64,7 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
     return {
         "end": result.history.end_ns,
         "omitted": frame_log.omitted,
-        "lanes": [{"name": name, "host": machines.get(name, ""), "server": _server(name)} for name in lanes],
+        "lanes": [{"name": name, "host": machines.get(name, ""), "server": name.partition("[")[0]} for name in lanes],
         "jobs": [{"name": name, "lane": clients.get(name, -1)} for name in jobs],
         "kinds": {
             "frames": list(FRAME_KINDS),
@@ -111,10 +111,6 @@ def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
 
 def _client(machine: str) -> str:
     return f"client@{machine}"
-
-
-def _server(lane: str) -> str:
-    return lane.partition("[")[0]
 
 
 def _lane_of(label: str) -> str:
