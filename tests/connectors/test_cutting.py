@@ -43,7 +43,7 @@ def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
     content, delimiter = generate_text(rng)
     (path := tmp_path_factory.getbasetemp() / f"cut{rng.choice(['.csv', '.csv', '.txt'])}").write_bytes(content)
     options = encode_options(ReadOptions(delimiter=delimiter, chunk=rng.choice([None, None, 4])))
-    request = SimpleNamespace(options=options, prefix="", text_columns=(), max_payload_bytes=1 << 20)
+    request = SimpleNamespace(options=options, prefix="", text_columns=(), max_payload_bytes=1 << 20, deadline_s=None)
     location = Location(str(path), {})
 
     def read(one):

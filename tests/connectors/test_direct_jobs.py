@@ -140,6 +140,22 @@ def test_workers_that_may_not_use_the_files_get_no_rows(sim, job):
     assert sim.count("handling", who="shop[2]") == 300
 
 
+def test_job_stops_if_its_workers_are_replaced_by_ones_without_the_right(sim, job):
+    [worker] = sim.serve(Shop, name="shop", allow_files=[sim.folder], service_s=1)
+
+    def restart(allowed):
+        object.__setattr__(sim.recording.servers[0], "allow_files", allowed)
+        sim.crash(worker.name)
+        sim.restart(worker.name)
+
+    sim.at(15, lambda: restart(()))
+    with pytest.raises(BadRequest, match="--allow-files"):
+        job()
+    restart((str(sim.folder),))
+    sim.run(10)
+    assert job().ledger.delivered == len(rows_in(sim.folder / "out")) == 20
+
+
 def test_job_stops_if_no_worker_sees_the_hidden_directory(sim, job):
     sim.serve(Shop, name="shop", instances=2, allow_files=[sim.folder], service_s=0.1)
     sim.at(1, lambda: [marker.unlink() for marker in sim.folder.glob("out/.palm-*/opened")])
@@ -255,6 +271,23 @@ def test_rows_get_middleware_timeouts_and_child_processes(sim, job):
     ordinary = job.client.run("ordinary", Files(sim.folder / "in.csv"), "guarded.apart")
     run = job("guarded.apart")
     assert run.ledger == ordinary.ledger and run.ledger.delivered == 17
+    assert [type(one.error) for one in run.failures()] == [type(one.error) for one in ordinary.failures()]
+
+
+class Sleeper(palm.RegisteredServer):
+    def nap(self, order: Order) -> int:
+        time.sleep(order.quantity / 1000)
+        return order.id
+
+
+def test_deadline_expires_the_same_rows_as_in_an_ordinary_job(sim, job):
+    """The file holds more work than fits in one deadline, but only its last row is slow."""
+    sim.serve(Sleeper, name="sleeper", allow_files=[sim.folder], service_s=0)
+    source = write_orders(sim.folder / "in.csv", 150, lambda id: 2000 if id == 149 else 10)
+    ordinary = job.client.run("ordinary", source, "sleeper.nap", deadline=1, window=64)
+    sim.run(2)  # until its last row has returned
+    run = job("sleeper.nap", deadline=1)
+    assert run.ledger == ordinary.ledger and run.ledger.expired == 1
     assert [type(one.error) for one in run.failures()] == [type(one.error) for one in ordinary.failures()]
 
 

@@ -27,6 +27,7 @@ import pytest
 
 from palm import Client, Files
 from palm.connectors.files.direct import job, plan
+from palm.errors import HandlerFailed
 from palm.testing import Simulation
 from tests.connectors import direct_servers as servers
 from tests.connectors.test_failing_requests import running_store  # noqa: F401  # a fixture
@@ -62,6 +63,7 @@ ROUTES = {
         ["shop.items", "shop.bill"],
     ],
     "reduction": ["totals.join", "totals.finished", "lists.join"],
+    "failed key": ["totals.finished"],
     "poison": ["shop.bill", "totals.join"],
 }
 SINKS = [*["{id}.parquet"] * 3, "{id}.jsonl", "{id}.csv.gz", "all.csv", "all.parquet", "all.jsonl"]
@@ -83,10 +85,16 @@ class Case:
         source, seen = Files(f"{root}/in", **self.options, **storage), []
         headers = {"shop": "north"}
         for _ in range(1 if "s.join" in self.route or "finished" in self.route else 2):
-            run = client.run(name, source, self.route, into=sinks, headers=headers, direct=direct)
-            failures = Counter((type(one.error), without_ids(str(one.error)), one.payload) for one in run.failures())
+            raised = None
+            try:
+                client.run(name, source, self.route, into=sinks, headers=headers, direct=direct)
+            except HandlerFailed as error:  # a key has failed
+                raised = without_ids(str(error))
+            failures = Counter(
+                (type(one.error), without_ids(str(one.error)), one.payload) for one in client.named_jobs.failures(name)
+            )
             outputs = [read_folder(f"{out}/{index}", **storage) for index in range(len(sinks))]
-            seen.append((run.ledger, failures, outputs))
+            seen.append((client.named_jobs.info(name).ledger, failures, outputs, raised))
             if "shop." in str(self.route):
                 client.named_jobs.retry(name)
                 headers |= {"fixed": "/"}
@@ -125,6 +133,9 @@ def generate_case(rng, kind):
         rows = [generate_row(rng, next(ids), is_plain) for _ in range(rng.choice([1, 9, 60, 150]))]
         suffix = rng.choice([".csv", ".csv", ".csv", ".csv.gz", ".tsv", ".jsonl", ".parquet"])
         files[f"{rng.choice(['', '', '', 'day=1/'])}{number}{suffix}"] = encode_file(rng, rows, suffix, is_plain)
+    if kind == "failed key":
+        rows = [generate_row(rng, next(ids), True) | {"customer": name, "quantity": 1} for name in ("broken", "c1")]
+        files["broken.csv"] = encode_file(rng, rows, ".csv", True)
     options = {"chunk": rng.choice([1, 7])} if route == "shop.count" else {}
     return Case(files, route, rng.sample(SINKS, rng.choice([1, 1, 1, 2])), options)
 
@@ -181,7 +192,7 @@ def supervise(sim, name, instances):
 
 
 @pytest.mark.reaches("a fault", "failures")
-@pytest.mark.parametrize("kind", ["rows", "reduction", "poison"])
+@pytest.mark.parametrize("kind", ROUTES)
 @random_examples(3)
 def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
     rng = Random(seed)
@@ -248,35 +259,42 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
 @random_examples(3)
 def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, kind, is_remote, seed):  # noqa: F811  # the fixture
     client, folder, _, _ = real
-    rng, root, storage = Random(seed), f"{folder}/{next(names)}", {}
-    if is_remote:
-        root = f"s3://direct/{next(names)}"
-        storage = {"storage_options": {"key": "a", "secret": "b", "endpoint_url": running_store.url}}
+    rng, (root, storage) = Random(seed), place_for(folder, running_store, is_remote)
     write_input(case := generate_case(rng, kind), root, **storage)
     with pytest.MonkeyPatch.context() as patch:
         limit_client(patch, rng)
         assert case.run(client, root, direct=True, **storage) == case.run(client, root, direct=False, **storage)
 
 
+def place_for(folder, store, is_remote):
+    """Return a new root for a case, and the options with which the client reaches it."""
+    if is_remote:
+        options = {"key": "a", "secret": "b", "endpoint_url": store.url}
+        return f"s3://direct/{next(names)}", {"storage_options": options}
+    return f"{folder}/{next(names)}", {}
+
+
+@pytest.mark.parametrize("is_remote", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
-def test_real_worker_that_is_killed_or_frozen_changes_nothing(real, monkeypatch, fault):
+def test_real_worker_that_is_killed_or_frozen_changes_nothing(real, running_store, monkeypatch, fault, is_remote):  # noqa: F811  # the fixture
     client, folder, workers, serve = real
-    rng, root = Random(1), folder / str(next(names))
-    rows = [generate_row(rng, id, False) for id in range(1500)]
+    rng, (root, storage) = Random(1), place_for(folder, running_store, is_remote)
+    rows = [generate_row(rng, id, False) for id in range(300 if is_remote else 1500)]
     case = Case({"a.csv": encode_file(rng, rows, ".csv", False)}, "shop.flaky", ["{id}.parquet"], {})
-    write_input(case, root)
+    write_input(case, root, **storage)
     limit_client(monkeypatch, rng)
-    victim, out = workers["shop"].pop(0), root / "direct/0"
+    victim, out = workers["shop"].pop(0), f"{root}/direct/0"
+    filesystem, _ = fsspec.url_to_fs(out, use_listings_cache=False, **storage.get("storage_options", {}))
 
     def inject():
-        wait_until(lambda: any(out.glob("*.parquet")), 60, lambda: "no file was published")
+        wait_until(lambda: filesystem.glob(f"{out}/*.parquet"), 60, lambda: "no file was published")
         os.kill(victim.pid, fault)
 
     (thread := threading.Thread(target=inject)).start()
-    seen = case.run(client, root, direct=True)
+    seen = case.run(client, root, direct=True, **storage)
     thread.join()
     with suppress(ProcessLookupError):
         os.kill(victim.pid, signal.SIGCONT)
     workers["shop"].append(serve(servers.Shop))
-    assert seen == case.run(client, root, direct=False)
-    assert [read_folder(str(out))] == seen[-1][2]
+    assert seen == case.run(client, root, direct=False, **storage)
+    assert [read_folder(out, **storage)] == seen[-1][2]

@@ -66,6 +66,7 @@ class _Running:
     unfinished: int = 0
     outcomes: list[Outcome] = field(default_factory=list)
     indexes: list[int] | None = None
+    expires: int | None = None
 
 
 @dataclass(slots=True)
@@ -219,7 +220,7 @@ class Calls:
         running = self._running[invoke.invoke_id] = _Running(
             block, invoke.invoke_id, self._sequences - len(invoke.batch), sum(map(len, payloads)), len(payloads)
         )
-        running.outcomes, running.indexes = [None] * len(payloads), indexes
+        running.outcomes, running.indexes, running.expires = [None] * len(payloads), indexes, invoke.expires
         if payloads:
             self._host.submit(partial(self._submit, invoke))
         return running
@@ -265,6 +266,8 @@ class Calls:
     def _on_finished(self, event: Finished) -> None:
         running = self._running[event.invoke_id]
         outcomes: Any = event.payloads if event.statuses is None else map(outcome_of, event.payloads, event.statuses)
+        if running.expires is not None and self._host.now() >= running.expires:  # a client would have given up
+            outcomes = [None if one is None else Failed(Status.EXPIRED, b"") for one in outcomes]
         for sequence, outcome in zip(event.sequences, outcomes, strict=True):
             running.outcomes[sequence - running.first_sequence] = outcome
         self._has_progress = True

@@ -53,7 +53,7 @@ MIN_RUN_S = 0.5
 """No split is cut into pieces that would be quicker than this."""
 
 AVOID_S = 30.0
-"""How long a worker that could not reach the files gets no splits."""
+"""How long a worker that could not reach the files gets no splits, and how long a job waits for one that may."""
 
 REPORT_INTERVAL_S = 1.0
 
@@ -80,6 +80,7 @@ class DirectFiles(SplitSource):
     _plan: Plan
     _location: Location
     _report_at: float
+    _allowed_at: float
 
     def __init__(self, source: Any, route: Route, sinks: Sequence[Any]) -> None:
         for connector in (source, *sinks):
@@ -144,6 +145,8 @@ class DirectFiles(SplitSource):
         if unpublished:
             plan.commit(Change(published=list(unpublished)))
         self._count_workers()
+        if time.monotonic() - self._allowed_at >= AVOID_S and not is_idle:
+            raise self._missing_permission()
         if is_idle and not (self._is_reducing and self._start_merging()):
             shared.flush()  # the sinks delete the hidden directory next
             self._load_failed_key()
@@ -159,10 +162,7 @@ class DirectFiles(SplitSource):
         self._file_sinks: list[FileSink] = [sink._sink for sink in self._sinks if sink._sink is not None]
         self._count_workers()
         if not self._workers:
-            raise BadRequest(
-                f"no instance of {self._route[0].server!r} may read and write files: start it with `palm run "
-                "--allow-files PATH` (a release after 0.6.0), or omit direct=True"
-            )
+            raise self._missing_permission()
         self._source.open(self._job)
         self._location = self._source._locate(is_output=False)
         self._source._check_sinks(self._location)
@@ -175,6 +175,12 @@ class DirectFiles(SplitSource):
             sink.is_parquet_folder and not schema for sink, schema in zip(self._file_sinks, self._schemas, strict=True)
         )
         shared.spawn("sender", self._send)
+
+    def _missing_permission(self) -> BadRequest:
+        return BadRequest(
+            f"no instance of {self._route[0].server!r} may read and write files: start it with `palm run "
+            "--allow-files PATH` (a release after 0.6.0), or omit direct=True"
+        )
 
     def _load_failed_key(self) -> None:
         """Make the run raise the error of a map-reduce's first failed key, once the others have been written."""
@@ -193,13 +199,12 @@ class DirectFiles(SplitSource):
         core, server = self._shared.core, self._route[0].server
         engine = core.run_steps(core.connect)
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
-        workers = {
-            link.instance.peer
-            for link in links
-            if link.instance.server == server and link.instance.runs_splits and not link.draining
-        }
+        links = [link for link in links if link.instance.server == server]
+        # Like any job, this one waits for a server that has no instances.
+        if not links or any(link.instance.allows_files for link in links):
+            self._allowed_at = time.monotonic()
         with self._shared.changed:
-            self._workers = set(workers)
+            self._workers = {link.instance.peer for link in links if link.instance.runs_splits and not link.draining}
             for peer, (_, since) in list(self._problems.items()):
                 if time.monotonic() - since >= AVOID_S:
                     del self._problems[peer]

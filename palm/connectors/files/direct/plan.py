@@ -217,6 +217,8 @@ class Plan:
         counts = self._write_failures(tx, first, rows) if rows else Counter[str]()
         if errors := [(row.id, self._error_of(row, None)) for row in keys if row.rejected is None]:
             save_failed_results(tx, job, [*load_failed_keys(job, tx), *errors])
+            # As in an ordinary reduction, no row counts as delivered unless every key has a result.
+            tx.execute("UPDATE palm_jobs SET delivered = 0 WHERE id = ?", [job])
         for row in keys:
             for sink, reason in row.rejected.reasons.items() if row.rejected else ():
                 rejection = MessageResults(None, row.id, row.payload), ResultRejected(reason)

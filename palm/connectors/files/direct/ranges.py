@@ -23,6 +23,9 @@ from palm.named_jobs.unreadable import Unreadable
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
 """The rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
 
+DEADLINE_ROWS = 64
+"""The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
+
 _MAX_JSON_RATIO = 6
 """The most bytes that a character takes in JSON."""
 
@@ -129,7 +132,7 @@ class RangeReader:
             is_plain = isinstance(block.records, ColumnRows)
             self._block_chars = min(2 * self._block_chars, BLOCK_CHARS) if is_plain else BLOCK_CHARS // 32 + 1
             return block
-        return self._read_records(BLOCK_ROWS)
+        return self._read_records(BLOCK_ROWS if self._request.deadline_s is None else DEADLINE_ROWS)
 
     def _read_chunk(self) -> Block:
         assert self.options.chunk, "the job reads chunks"
