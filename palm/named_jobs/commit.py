@@ -508,7 +508,7 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
 def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
     """Return the sequence numbers of all finished messages in ascending order, and their endings."""
     sequences, endings = list[int](), list[Ending]()
-    for progress in reports:
+    for progress in sorted(reports, key=lambda one: list(one.sequences[:1])):  # each is usually one ascending run
         sequences += progress.sequences
         endings += progress.endings
     assert len(sequences) == len(endings), "each message has an ending"

@@ -35,9 +35,9 @@ def decode_typed_rows(lines: bytes, types: ColumnType) -> Any:
     return rows if isinstance(rows, list) else decode_exactly(array)  # a number such as 1e400 has no float
 
 
-def batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
-    """Yield the text of parts in pieces that end with a line."""
+def batches_of_lines(parts: Sequence[Opener], scale: int = 1) -> Iterator[bytes]:
+    """Yield the text of parts in pieces that end with a line, and have `scale` times the usual size."""
     for part in parts:
         with part() as file:
-            while lines := file.read(_BATCH_BYTES):
+            while lines := file.read(scale * _BATCH_BYTES):
                 yield lines + file.readline()

@@ -157,7 +157,8 @@ def folder_tables(
     """
     parts = [lambda: io.BytesIO(lines)]
     if stored is not None and _is_settled(stored, hints) and not _DOUBTFUL_ZERO.search(lines):
-        tables = [parse_lines(batch, stored, types) for batch in batches_of_lines(parts)]
+        # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
+        tables = [parse_lines(batch, stored, types) for batch in batches_of_lines(parts, scale=8)]
         if all(table is not None for table in tables):  # so the rows add nothing to the schema
             return stored, tables
     schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
