@@ -14,15 +14,15 @@ import logging
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context
 from types import CellType, GeneratorType, MethodType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
+
+from palm.errors import JobCancelled
 
 log = logging.getLogger("palm.server")
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 TaskRef = weakref.ref[Any]
 """PALM refers to a task weakly, because a reference of its own would make the task look shared."""
@@ -34,20 +34,13 @@ _SUSPENDED_TYPES = {"coroutine", "generator", "async_generator", "async_generato
 _SUSPENDED_TYPES |= {"FutureIter", "list_iterator"}
 
 
-def or_on_error(default: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Make a function that reads asyncio's private state return `default` if it raises."""
-
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
-            try:
-                return function(*args, **kwargs)
-            except Exception:  # another event loop or version of Python may have other internals
-                log.debug("cannot tell what an asyncio task is waiting for", exc_info=True)
-                return default  # type: ignore[no-any-return]  # a stand-in for the result
-
-        return guarded
-
-    return decorate
+@contextmanager
+def none_on_error() -> Iterator[None]:
+    """Decorate a function that reads asyncio's private state, so that it returns None if it raises."""
+    try:
+        yield
+    except Exception:  # another event loop or version of Python may have other internals
+        log.debug("cannot tell what an asyncio task is waiting for", exc_info=True)
 
 
 def current_task() -> TaskRef | None:
@@ -97,11 +90,11 @@ def scopes_of(task: Any) -> set[Any]:
     return scopes
 
 
-@or_on_error(False)
-def is_handling(kind: type[BaseException], task: Any) -> bool:
-    """Return whether a waiting task is in an `except` or `finally` block for such an exception, or a group with one."""
+@none_on_error()
+def is_handling_cancellation(task: Any) -> bool | None:
+    """Return whether a waiting task is in an `except` or `finally` block for `JobCancelled`, or a group with one."""
     errors = [value for value in gc.get_referents(*_suspended_in(task)) if issubclass(type(value), BaseException)]
-    return bool(errors) and BaseExceptionGroup("", errors).subgroup(kind) is not None
+    return bool(errors) and BaseExceptionGroup("", errors).subgroup(JobCancelled) is not None
 
 
 def _owner_of(task: Any) -> TaskRef | None:

@@ -20,8 +20,8 @@ from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
-from palm.server.awaited_tasks import TaskRef, current_task, is_running, or_on_error, task_in_thread, tasks_up_to
-from palm.server.task_groups import has_group, let_groups_finish
+from palm.server.awaited_tasks import TaskRef, current_task, is_running, none_on_error, task_in_thread, tasks_up_to
+from palm.server.task_groups import groups_of, let_groups_finish
 
 log = logging.getLogger("palm.server")
 
@@ -108,17 +108,17 @@ def options_for(server: object, work: Work) -> Options:
     return options_of(method)
 
 
-@or_on_error(None)
+@none_on_error()
 def request_if_awaited(work: Work, origin: Origin, task: TaskRef | None, function: asyncio.Task[Any]) -> None:
     """Ask a coroutine's call to stop, unless it is shared or in the background."""
     if not (waiters := waiters_of(origin, task, function)):
         return
-    if with_groups := [waiter for waiter in waiters if has_group(waiter())]:
+    if with_groups := [waiter for waiter in waiters if groups_of(waiter())]:
         origin.before_cancelled = partial(let_groups_finish, with_groups[-1], waiters[0], work)
     origin.request_stop()
 
 
-@or_on_error(None)
+@none_on_error()
 def waiters_of(origin: Origin | None, task: TaskRef | None, function: asyncio.Task[Any]) -> list[TaskRef] | None:
     """Return the tasks through which a function waits for its call, if it does. `task` is None in a thread."""
     task = task or task_in_thread(function.get_loop(), lambda context: context.get(ORIGIN) is origin)

@@ -24,7 +24,7 @@ from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.runtime.user_code.scope import complete
-from palm.server.awaited_tasks import current_task, is_handling
+from palm.server.awaited_tasks import current_task, is_handling_cancellation
 from palm.server.call_limits import CallLimit
 from palm.server.cancellation import (
     ORIGIN,
@@ -39,8 +39,6 @@ from palm.server.local_reads import LocalReads
 from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
 from palm.wire.metadata import metadata_of
-
-_IS_UNWINDING = partial(is_handling, JobCancelled)
 
 
 class NestedCallOptions(TypedDict, total=False):
@@ -252,7 +250,7 @@ def _note_cancellation(work: Work, index: int, error: BaseException | None) -> N
     if isinstance(error, JobCancelled) and work.invocation is not None:
         work.invocation.mark_seen(index)
         if work.busy_checks is not None:
-            work.busy_checks.add(_IS_UNWINDING)
+            work.busy_checks.add(is_handling_cancellation)
 
 
 async def _on_stream_error(work: Work, index: int, origin: Origin, error: BaseException) -> None:

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from palm.messaging.origin import CANCELLATION_POLL_S
 from palm.runtime.user_code.envelope import Work
-from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, or_on_error, scopes_of
+from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, none_on_error, scopes_of
 from palm.server.call_limits import FINISH_NS
 
 log = logging.getLogger("palm.server")
@@ -26,10 +26,6 @@ MAX_DELAY_S = 60
 
 _DELAYED: WeakKeyDictionary[Any, tuple[set[Any], asyncio.Lock]] = WeakKeyDictionary()
 """By the task with the outermost group: the tasks whose exception is delayed, and the lock that they take in turn."""
-
-
-def has_group(task: Any) -> bool:
-    return bool(_groups_of(task))
 
 
 async def let_groups_finish(outermost: TaskRef, task: TaskRef, work: Work) -> None:
@@ -65,17 +61,17 @@ async def _wait_for_turn(parent: Any, task: Any, work: Work) -> None:
         delayed.discard(task)
 
 
-@or_on_error(False)
-def _waits_only_for(task: Any, delayed: set[Any]) -> bool:
+@none_on_error()
+def _waits_only_for(task: Any, delayed: set[Any]) -> bool | None:
     if not is_running(task):
         return True
-    groups = _groups_of(task)
+    groups = groups_of(task)
     awaited = [] if task in delayed else awaited_by(task)
     is_waiting = task in delayed or bool(awaited) or any(group._exiting for group in groups)
     members = [member for group in groups for member in group._tasks]
     return is_waiting and all(_waits_only_for(other, delayed) for other in awaited + members)
 
 
-def _groups_of(task: Any) -> list[Any]:
+def groups_of(task: Any) -> list[Any]:
     """Return the groups that this task has entered, and whose tasks have not all finished."""
     return [scope for scope in scopes_of(task) if getattr(scope, "_tasks", None)]
