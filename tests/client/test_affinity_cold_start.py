@@ -6,6 +6,7 @@ import time
 import uuid
 from collections import defaultdict
 from contextlib import contextmanager
+from itertools import cycle, islice
 from random import Random
 
 import pytest
@@ -95,6 +96,23 @@ def test_hot_key_still_uses_every_instance(load_s: float, hot_keys: int, clients
         keys = Random(1).choices(shares[0][:hot_keys], k=400)
         ends = run_callers(sim, keys, clients=clients, callers=callers, seconds=seconds)
     assert 200 * seconds / (ends[-11][0] - ends[-211][0]) >= 0.8 * INSTANCES
+
+
+@pytest.mark.parametrize(("load_s", "seconds", "clients"), [(0.5, 1, 1), (5, 1, 1), (0.05, 2, 1), (2, 2, 3)])
+def test_burst_that_the_cluster_can_answer_is_spread_and_not_shed(load_s: float, seconds: int, clients: int) -> None:
+    work_s = 34
+    count = work_s * INSTANCES // seconds
+    with models(load_s) as (sim, shares):
+        opened = [sim.async_client(name=f"web{number}") for number in range(clients)]
+        request = {"key": shares[0][0], "seconds": seconds}
+
+        async def main() -> float:
+            began, callers = time.monotonic(), islice(cycle(opened), count)
+            await asyncio.gather(*(one.call("models.predict", request, affinity=shares[0][0]) for one in callers))
+            return time.monotonic() - began
+
+        # The key waits for twice the cost of a miss, and the other instances then load its model.
+        assert sim.complete(main()) < work_s + 3 * load_s + 2 * seconds
 
 
 @pytest.mark.parametrize(("ahead_s", "is_miss", "max_wait_s"), [(0.8, False, 0.9), (30, True, 2.7)])

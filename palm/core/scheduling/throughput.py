@@ -3,12 +3,14 @@ at once.
 
 Rejecting a call that could have met its deadline is worse than rejecting a hopeless call late. For that reason, no
 prediction is made until the queue's throughput has been measured for some time. The throughput estimate is the median
-of several recent measuring periods, so a single slow message does not change it.
+of several recent measuring periods, so a single slow message does not change it. If the overall rate of those periods
+is higher, it is used instead: instances that finish slow messages almost together make every other period look slow.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from operator import truediv
 from statistics import median_high
 from typing import Mapping
 
@@ -43,11 +45,13 @@ def calls_ahead(by_client: Mapping[Peer, int], total: int, client: Peer) -> int:
 class Throughput:
     """Measures the rate at which an instance finishes messages while other messages are waiting in its queue."""
 
-    __slots__ = ("_rates", "_period_at", "_count", "_measured_ns", "_rejected_at")
+    __slots__ = ("_periods", "_rate", "_period_at", "_count", "_measured_ns", "_rejected_at")
 
     def __init__(self, now: int) -> None:
-        self._rates: deque[float] = deque(maxlen=PERIODS)
-        """The throughput of each recent period, in messages per nanosecond."""
+        self._periods: deque[tuple[int, int]] = deque(maxlen=PERIODS)
+        """The number of messages that finished in each recent period, and its length (ns)."""
+        self._rate = 0.0
+        """The estimate, in messages per nanosecond."""
         self._period_at = now
         self._count = 0
         self._measured_ns = 0
@@ -57,7 +61,9 @@ class Throughput:
         self._count += finished
         elapsed = now - self._period_at
         if finished and elapsed >= TARGET_NS:
-            self._rates.append(self._count / elapsed)
+            self._periods.append((self._count, elapsed))
+            counts, lengths = zip(*self._periods, strict=True)
+            self._rate = max(median_high(map(truediv, counts, lengths)), sum(counts) / sum(lengths))
             self._measured_ns += elapsed
             self._period_at, self._count = now, 0
 
@@ -66,12 +72,11 @@ class Throughput:
         whose deadline is `remaining` ns away. Return None if the call is likely to meet its deadline or there are too
         few measurements.
         """
-        if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_MEASURED_FRACTION * remaining:
+        if len(self._periods) < MIN_PERIODS or self._measured_ns < MIN_MEASURED_FRACTION * remaining:
             return None
-        rate = median_high(self._rates)
-        latest = max(self._rates[-1], self._count / max(TARGET_NS, now - self._period_at))
+        latest = max(truediv(*self._periods[-1]), self._count / max(TARGET_NS, now - self._period_at))
         # Use the latest rate if throughput has risen sharply, for example because new instances have started.
-        wait = round(messages / (latest if latest > 1.5 * rate else rate))
+        wait = round(messages / (latest if latest > 1.5 * self._rate else self._rate))
         is_rejecting = is_new and self._rejected_at is not None and now - self._rejected_at < remaining
         if wait <= (HEADROOM * remaining if is_rejecting else remaining):
             return None

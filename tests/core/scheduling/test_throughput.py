@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from palm.core.message import Peer
 from palm.core.scheduling.throughput import Throughput, calls_ahead
@@ -39,6 +41,16 @@ def test_nothing_is_rejected_before_a_tenth_of_the_time_limit() -> None:
 
 def test_one_slow_message_does_not_change_the_estimate() -> None:
     assert wait_ms([5, 5, 5, 0, 0, 0, 1], 100, 1000) == 2000
+
+
+@given(st.lists(st.integers(0, 999), min_size=2, max_size=4), st.integers(10, 20))
+@example([0, 50, 100], 10)
+def test_estimate_does_not_depend_on_when_each_instance_finishes(phases_ms: list[int], seconds: int) -> None:
+    """Each instance finishes one message a second, so this queue needs 60% of the time limit."""
+    throughput = Throughput(0)
+    for now in sorted((1000 * second + phase) * MS for second in range(seconds) for phase in phases_ms):
+        throughput.record(1, now)
+        assert throughput.excessive_wait(36 * len(phases_ms), 60_000 * MS, now, is_new=False) is None
 
 
 def test_sudden_increase_in_capacity_counts_at_once() -> None:
