@@ -177,6 +177,9 @@ class Dispatch:
             ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
             if ran > 0:
                 state.destination.windows[flow].record_finished(max(0, ran - failed), failed, now)
+            # An idle worker is no longer blocked, whichever job's message made it return others.
+            for window in () if state.destination.in_flight else state.destination.windows.values():
+                window.paused_until = 0
             self.balancer.review_soon(now)
             if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
                 self._assigner.preferred_worker = worker
