@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, takewhile
 from random import Random
 from typing import NamedTuple
 
@@ -196,9 +196,10 @@ class Client(Process):
 
 
 class Example:
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, fault: str | None = None) -> None:
         self.rng, self.script, self.world = rng, Script(rng), World(rng, uses_fast_paths=rng.random() < 0.7)
-        self.fault = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
+        generated = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
+        self.fault = fault or generated
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
         if self.excuses.may_lose:  # a fault would make parts time out
             self.script.policy = replace(self.script.policy, part_deadline=None)
@@ -229,8 +230,10 @@ class Example:
         rng, world = self.rng, self.world
         self.busy_until = world.now
         if self.fault == "poison":
-            stages = [stage for stage in self.script.route if stage.server in ("plain", "other", "parallel", "source")]
-            self.script.poison = (rng.choice(stages).function, b"A1") if stages and not self.reduces else None
+            # A server that joins or reduces messages does not isolate suspects, nor do those after it.
+            stages = takewhile(lambda stage: stage.server not in ("zip", "order", "reduce"), self.script.route)
+            stages = [stage for stage in stages if stage.server != "scatter"]
+            self.script.poison = (rng.choice(stages).function, b"A1") if stages else None
         for job in self.jobs.values():
             for _ in range(rng.choice([0, 0, 1, 3]) if not self.reduces else rng.random() < 0.1):
                 job.client.after(rng.randint(10, 200) * MS, job.interrupt)
@@ -392,11 +395,7 @@ class Example:
         failed = [slot for slot in slots if isinstance(slot, Failed)]
         if status == Status.DEAD_LETTERED:
             assert isinstance(payload, DeadLetterPayload) and payload.payload == message.name
-            is_guilty = any(b"WORKER_LOST" in one.causes for one in failed)
-            # On other routes, the client also blames a suspect that was waiting behind the poison message.
-            expects_notice = set(self.names) <= {"plain", "other", "parallel", "scatter"}
-            was_waiting = not expects_notice and not any(call.is_suspect for call in message.calls)
-            assert is_guilty or was_waiting, "an innocent message was dead-lettered"
+            assert any(b"WORKER_LOST" in one.causes for one in failed), "an innocent message was dead-lettered"
             assert MAX_DEATHS <= self.crashes <= MAX_DEATHS + 3
         elif failed:
             assert status == Status.FAILED
@@ -463,7 +462,7 @@ class Example:
             for message in group:
                 slots = self.script.run(before, [message.name])
                 has_failed = any(isinstance(slot, Failed) for slot in slots)
-                assert has_failed == (message.status == Status.FAILED)
+                assert has_failed == (message.status in (Status.FAILED, Status.DEAD_LETTERED))
                 failed, absorbed = failed + has_failed, absorbed + (any(slots) and not has_failed)
                 for payload in () if has_failed else sorted(filter(None, slots), key=key_of):
                     key = key_of(payload)
@@ -475,7 +474,8 @@ class Example:
         assert sorted(job.emitted) == list(range(len(expected)))
         for position, slots in enumerate(expected):
             self.check_result(slots, *job.emitted[position])
-        assert (job.state.counts.failed, job.state.counts.emitted) == (failed, len(expected))
+        counts = job.state.counts
+        assert (counts.failed + counts.dead_lettered, counts.emitted) == (failed, len(expected))
 
     def check_counters(self) -> None:
         for server in self.servers:
@@ -495,3 +495,19 @@ class Example:
 @random_examples(100)
 def test_messages_end_as_in_plain_python(seed: int) -> None:
     Example(Random(seed)).run()
+
+
+@pytest.mark.parametrize(
+    ("seed", "fault", "server"),
+    [
+        pytest.param(6556, "none", "parallel", id="a retry waits for a worker that another job has blocked"),
+        pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),
+        pytest.param(66, "poison", "arrival", id="a suspect waits behind poison at a sink"),
+        pytest.param(96, "poison", "order", id="a suspect waits behind poison before an ordered sink"),
+        pytest.param(105, "poison", "reduce", id="a suspect waits behind poison before a reduction"),
+    ],
+)
+def test_rare_examples_end_as_in_plain_python(seed: int, fault: str, server: str) -> None:
+    example = Example(Random(seed), fault)
+    assert server in example.names, "the generator has changed, so find a new seed for this case"
+    example.run()

@@ -144,6 +144,26 @@ def test_message_at_a_later_stage_is_not_blamed_for_crashes_behind_it(first: lis
         assert list(good) == [b"good"]
 
 
+@pytest.mark.parametrize("rest", [[], ["sink.line"]])
+def test_poison_at_its_second_visit_to_a_server_crashes_only_three_instances(rest: list[str]) -> None:
+    crashes = []
+
+    class Twice(Head):
+        def measure(self, message):
+            crashes.append(message)
+            os._exit(70)
+
+    class Sink(SinkServer):
+        join, line = "order", Head.line
+
+    with simulate(Twice, name="twice", instances=1, seed=1) as sim:
+        sim.serve(Sink, name="sink")
+        supervised(sim, "twice", 1)
+        with pytest.raises(DeadLettered):
+            sim.client().call(["twice.line", "twice.measure", *rest], b"kill")
+    assert len(crashes) == 3
+
+
 class Pieces(ScatterGatherServer):
     measure = Frail.measure
 

@@ -61,9 +61,6 @@ class Deaths:
         for sequence in filter(self.by_message.__contains__, sequences):
             self._notices.setdefault(sequence, {})[instance] = has_ended
 
-    def has_ended_at(self, sequence: int, instance: Peer) -> bool:
-        return self._notices.get(sequence, {}).get(instance, False)
-
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 

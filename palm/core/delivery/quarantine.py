@@ -56,6 +56,12 @@ def dead_instances_at_target(header: Header, deaths: Sequence[Death]) -> list[Pe
     return [death.instance for death in deaths if death.server == header.target.server]
 
 
+def deaths_at_later_stages(header: Header, deaths: Sequence[Death]) -> tuple[Death, ...]:
+    """Return the crashes that a result must carry, so that the later stages of its route recognize a suspect."""
+    later = {stage.server for stage in header.route[header.stage + 1 :]}
+    return tuple(death for death in deaths if death.server in later)
+
+
 def is_poison(deaths: Sequence[object]) -> bool:
     """Whether so many instances died while holding the message that it must not run again."""
     return len(deaths) >= MAX_DEATHS

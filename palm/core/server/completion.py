@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Sequence
 
 from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.quarantine import deaths_at_later_stages
 from palm.core.effect import Abandon, Effect
 from palm.core.event import (
     Finished,
 )
 from palm.core.message import (
     Batch,
+    Death,
     Failure,
     Header,
     Payload,
@@ -86,7 +88,8 @@ class Completion:
         # If the job was forgotten, its function may have stopped early, even though the client has since come back.
         if table is not accepted.table or not sequences:
             return effects
-        effects += self.cache_and_forward(table, header, sequences, payloads, statuses, accepted.expires, now)
+        deaths = accepted.batch.deaths and deaths_at_later_stages(header, accepted.batch.deaths)
+        effects += self.cache_and_forward(table, header, sequences, payloads, statuses, accepted.expires, now, deaths)
         return effects + self.pause_if_unread(header)
 
     def pause_if_unread(self, header: Header) -> list[Effect]:
@@ -170,8 +173,9 @@ class Completion:
         statuses: Sequence[int] | None,
         expires: int | None,
         now: int,
+        deaths: tuple[Death, ...] = (),
     ) -> list[Effect]:
-        """Cache the outcomes of messages and forward the outcomes.
+        """Cache the outcomes of messages and forward the outcomes, with the crashes in `deaths`.
 
         An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
@@ -191,7 +195,7 @@ class Completion:
             sequences, payloads, statuses = select_outcomes(sequences, payloads, statuses, needed_indices)
         if not sequences:
             return []
-        return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
+        return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None, deaths)
 
     def shed(self, table: DedupTable, batch: Batch, rejection: bytes, now: int) -> list[Effect]:
         """Reject calls for overload. The rejection goes straight to the client, not through the overloaded stages."""
