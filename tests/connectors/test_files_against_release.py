@@ -1,4 +1,4 @@
-"""Every difference from release 0.4.0 corrects a wrong value or refuses an ambiguous one, and its jobs resume."""
+"""Every difference from a release corrects a wrong value or refuses an ambiguous one, and its jobs resume."""
 
 import csv
 import io
@@ -152,8 +152,8 @@ def test_a_result_is_written_as_before_or_corrected(call_released, tmp_path_fact
         assert new in (old, right)
 
 
-def test_a_parquet_job_that_the_release_began_resumes_after_a_kill(released, tmp_path):
-    """The release's files have no room for cents, and text for the dict. It is killed before the source's end."""
+def test_a_parquet_job_that_the_release_began_resumes_after_a_kill(release, released, tmp_path):
+    """Files of 0.4.0 have no room for cents, and text for the dict. The release is killed before the source's end."""
     orders = [
         parquet_job.Order(id, Decimal("25" if id < parquet_job.EARLY_ROWS else "19.99"), "x" if id % 50 else "a\nb")
         for id in range(100_000)
@@ -172,7 +172,8 @@ def test_a_parquet_job_that_the_release_began_resumes_after_a_kill(released, tmp
         wait_until(lambda: list(tmp_path.glob("out/*.parquet")), 120, lambda: older[0].output)
         for process in older:
             process.kill()
-        assert pyarrow.parquet.read_table(tmp_path / "out")["price"].type == pyarrow.decimal128(2, 0)
+        price_type = pyarrow.decimal128(2, 0) if release == "b3be1ae2" else pyarrow.decimal128(38, 18)
+        assert pyarrow.parquet.read_table(tmp_path / "out")["price"].type == price_type
         with Client(deployment.endpoint, journal=str(tmp_path / "journal.db")) as client:
             ledger = client.named_jobs.info("sales").ledger
             assert ledger.failed == 1 and ledger.sent < len(orders)
