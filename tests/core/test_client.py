@@ -112,6 +112,20 @@ def test_messages_go_only_to_instances_that_list_the_function() -> None:
 # -- sending ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("slots", "limit", "run"), [(1, 2000, 500), (1, 200, 64), (0, MAX_IN_FLIGHT, 64)])
+def test_messages_go_in_long_runs_only_to_instances_that_are_known_to_be_fast(slots: int, limit: int, run: int) -> None:
+    client = ready(instances=2, window=4096)
+    client.offer(b"a", b"b")
+    for peer, sequences in sent_by_peer(client).items():
+        client.answer(*sequences, peer=peer)
+    for link in client.node.instances():
+        window = link.window(client.node.jobs[1].header)
+        window.slots, window.limit = slots, limit
+    client.forget()
+    client.offer(*[b"c"] * 2000)
+    assert max(len(send.batch) for send in client.of(Send)) == run
+
+
 def test_large_payload_waits_until_the_previous_one_has_arrived() -> None:
     """So another job's message is behind at most one. A pong confirms the arrival."""
     client = ready(instances=2, window_bytes=64 << 20)

@@ -49,11 +49,11 @@ def encode_lines(output: Output, format: Format) -> bytes:
     if format != "parquet" and (foreign := foreign_columns(output.types)):
         columns = {name: (one, None) for name, one in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
-    lines = b"\n".join([*payloads, b""])
-    if b"\r" in lines or b"\t" in lines or lines.count(b"\n") > len(payloads):
+    text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
+    if b"\r" in text or b"\t" in text or b"\n" in text:
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
         return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
-    return lines
+    return b"\n".join([*payloads, b""])
 
 
 def foreign_columns(types: ColumnType) -> dict[str, ColumnType]:
