@@ -37,7 +37,7 @@ from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
-REDUCTION_STAGE, DIRECT_STAGE, HOLDER_STAGE = -105, -106, -107
+REDUCTION_STAGE, DIRECT_STAGE, HOLDER_STAGE, OFFSETS_STAGE = -105, -106, -107, -108
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """

@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 from contextlib import nullcontext
 from functools import partial
-from itertools import filterfalse
+from itertools import filterfalse, pairwise
 from math import inf
 from operator import attrgetter, not_
 from typing import Any, Sequence
@@ -83,8 +83,9 @@ class StreamSender:
         self._windows = [stage for stage in self._stages if isinstance(stage, WindowedStage)]
         self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
         self._timed_from = min(self._timed, default=inf)
-        for stage in self._windows[:-1]:
-            stage.feeds_windows = True
+        for earlier, later in pairwise(self._windows):
+            earlier.feeds_windows = True
+            later.earlier = None if any(earlier.index < index < later.index for index in self._timed) else earlier
         self._size, self._retry_size = BatchSize(), BatchSize()
         self._ranked_from = 1 + max(stage.index for stage in self._stages if not isinstance(stage, StatelessStages))
         """The index in the route at which events get their ranks."""
@@ -238,12 +239,12 @@ class StreamSender:
 
     def _close_idle_windows(self) -> None:
         is_pending = False  # whether the `idle` of an earlier stage has yet to close its windows
-        for position, stage in enumerate(self._windows):
+        for stage in self._windows:
             if not stage.has_open_windows or stage.window.idle_s is None:
                 continue
             is_idle = self._job.source_wait_s() - stage.last_event_at >= stage.window.idle_s
             if is_idle and is_pending:
-                stage.close_before(self._windows[position - 1])
+                stage.close_complete()
             # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
             elif is_idle and not (self._job.has_backlog() or stage.awaits_unread_records):
                 stage.close_all(is_finished=False)

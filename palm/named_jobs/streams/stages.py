@@ -8,6 +8,7 @@ A stage that runs out of time postpones its remaining events, which it also mark
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 import zlib
@@ -25,10 +26,10 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
-from palm.named_jobs.job_types import HOLDER_STAGE
+from palm.named_jobs.job_types import HOLDER_STAGE, OFFSETS_STAGE
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.ranks import Name
-from palm.named_jobs.records import escape_for_storage, pack, results_of
+from palm.named_jobs.records import escape_for_storage, pack, results_of, unpack
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
@@ -62,6 +63,9 @@ is stored for it.
 """
 
 NO_CORRECTION = "its result cannot be corrected, because a later window would count the other events twice"
+
+_WINDOW_START = re.compile(r"window\.\d+\.(-?\d+)\.")
+"""Finds the start of a window in the id of its result, which the stateless and keyed stages after it keep."""
 
 
 @dataclass(slots=True)
@@ -278,7 +282,7 @@ class WatermarkedStage(ABC):
             if partitions is not None:  # release 0.3.0 stored only the first column
                 pairs = msgspec.msgpack.decode(partitions, type=list[tuple[int | str | tuple[Any, ...] | None, int]])
                 self._watermarks.by_partition, self._reopened_until = dict(pairs), reopened_until
-        self._explanation = self._explanations.load(tx, [(self.index, b"")]).get((self.index, b""))
+        self._explanation = self._explanations.get(tx, (self.index, b""))
 
     def _save_watermarks(self) -> Callable[[Transaction], None]:
         """Return a write that stores the watermarks as they are now."""
@@ -331,6 +335,12 @@ class WindowedStage(WatermarkedStage):
         """Whether the stage may still have time windows that have not been closed."""
         self.feeds_windows = False
         """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
+        self.earlier: WindowedStage | None = None
+        """The stage whose results this one gets, unless a timed stage between them may delay those."""
+        self._offsets_table = StateTable(job.id, OFFSETS_STAGE)
+        stored = job.read(lambda tx: self._offsets_table.get(tx, (index, b"")))
+        self._offsets: list[list[int]] = unpack(stored) if stored else []
+        """The lowest and the highest `[time - start, start]` of those results, where `start` is that of their window."""
         self._value_encoding = description.value_encoding
         job.read(partial(self._server.check_shape, shape))
 
@@ -353,6 +363,8 @@ class WindowedStage(WatermarkedStage):
             self._assign_windows(events, indexes[:done], *horizon)
             for index in indexes[done:]:
                 events.errors[index] = events.errors[index] or POSTPONED_COUNTED
+        if self.earlier is not None and indexes:
+            self._note_offsets(events, indexes, changes)
         watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
         changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
@@ -416,19 +428,32 @@ class WindowedStage(WatermarkedStage):
             self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
 
-    def close_before(self, earlier: WindowedStage) -> None:
-        """Close the windows to which the open windows of the previous stage cannot add, because this stage is idle.
+    def close_complete(self) -> None:
+        """Close the windows to which the earlier stage cannot add, because this stage is idle but that one is not.
 
-        The time of a window's result is taken to be within that window, or at a fixed distance from it.
+        Only the user's `time` knows where the next results will fall. Nothing closes unless all results so far were
+        timed within their own windows, or at a fixed distance from them.
         """
-        if not self._watermarks.by_partition:
+        if self.earlier is None or not (self._offsets and self._watermarks.by_partition):
             return
-        newest = max(self._watermarks.by_partition.values()) + self.window.late_us
-        next_end, step_us = earlier.window.ends_of(earlier._watermarks.combined)[0], earlier.window.step_us
-        is_timed_by_end = newest >= next_end - step_us
-        next_time = next_end if is_timed_by_end else next_end - earlier.window.size_us
-        # A result may be timed before its window, as in another time zone. The next one is then a step later.
-        self._advance_to(min(self.window.ends_of(newest)[-1], next_time, newest + step_us))
+        earlier, (lowest, _), (highest, _) = self.earlier.window, *self._offsets
+        is_within = 0 <= lowest and highest <= earlier.size_us
+        is_fixed = lowest == highest and not 0 < lowest < earlier.size_us  # the times of events may agree by chance
+        # One result shows little: a time in another unit, or rounded to a day, may also be that of its window's start.
+        if self._offsets[0] == self._offsets[1] and not (is_within and self.window.size_us >= earlier.step_us):
+            return
+        if is_fixed or is_within:
+            next_start = earlier.ends_of(self.earlier._watermarks.combined)[0] - earlier.size_us
+            next_time = next_start + lowest if is_fixed else next_start - self.window.late_us
+            newest = max(self._watermarks.by_partition.values()) + self.window.late_us
+            self._advance_to(min(next_time, self.window.ends_of(newest)[-1]))
+
+    def _note_offsets(self, events: Events, indexes: Indexes, changes: Changes) -> None:
+        starts = [int(_WINDOW_START.findall(id)[0]) for id in events.ids_at(indexes)]
+        pairs = zip(pick(events.times_us, indexes), starts, strict=True)
+        offsets = self._offsets + [[time_us - start, start] for time_us, start in pairs]
+        self._offsets = [min(offsets), max(offsets)]
+        changes.writes.append(partial(self._offsets_table.save, rows=[(self.index, b"", pack(self._offsets))]))
 
     def closed_windows(self, limit: int) -> list[tuple[int, bytes, bytes]]:
         """Return the end, key and value of up to `limit` closed windows, ordered by window and key."""

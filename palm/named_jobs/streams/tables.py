@@ -41,6 +41,9 @@ class StateTable:
         self._stage = int(stage)
         self._stage_filter = f"job = {self._job} AND stage = {self._stage}"
 
+    def get(self, tx: Transaction, state_key: StateKey) -> bytes | None:
+        return self.load(tx, [state_key]).get(state_key)
+
     def load(self, tx: Transaction, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
         """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
         none."""

@@ -91,7 +91,7 @@ class TimedStage(WatermarkedStage):
         """The watermark at the moment at which the stage became idle."""
         self._stored_times: list[tuple[int, int]] = []
         """For each chunk of inputs in the next batch, its first sequence number and the time at which it was stored."""
-        stored = job.read(lambda tx: self._agenda.load(tx, [_SUMMARY_KEY])).get(_SUMMARY_KEY)
+        stored = job.read(lambda tx: self._agenda.get(tx, _SUMMARY_KEY))
         self._summary = _Summary(**unpack(stored)) if stored else _Summary()
         job.read(partial(self._server.check_shape, TIMERS, earlier=NO_WINDOW))
         self._sweep()

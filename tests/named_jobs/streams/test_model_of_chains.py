@@ -22,6 +22,16 @@ from tests.support.rare_states import reach
 
 SHORT, LONG = 10, 30
 
+STAMPS = {
+    "start": (lambda start, first_at: start, 0),
+    "end": (lambda start, first_at: start + SHORT, SHORT),
+    "first event": (lambda start, first_at: first_at, 0),
+    "other time zone": (lambda start, first_at: start - 20, -20),
+    "other unit": (lambda start, first_at: start / 3, None),
+    "constant": (lambda start, first_at: 25, None),
+}
+"""How the result of a short window gets its time, and the least distance from the window's start, if there is one."""
+
 
 class Plain(palm.RegisteredServer):
     def wanted(self, event: dict) -> dict | None:
@@ -40,7 +50,7 @@ def servers(stamp: str) -> list[type]:
 
     class Stamp(palm.RegisteredServer):
         def value(self, window: dict) -> dict:
-            return {"at": window[stamp], "names": window["value"]["names"]}
+            return {"at": STAMPS[stamp][0](window["start"], window["value"]["at"]), "names": window["value"]["names"]}
 
     class Long(Short):
         window = Window(LONG, idle=IDLE_S)
@@ -73,24 +83,35 @@ class Topic:
         self.windows.update((id, json.loads(payload)) for id, payload in output)
 
 
-def judge(events: list[dict], offset: int) -> tuple[dict[int, list[int]], list[dict]]:
-    """Return the names in each long window by its end, and the late events. A short one's time is start + `offset`."""
-    watermark, windows, late = 0, {}, []
+def judge(events: list[dict], stamp: str) -> tuple[dict[int, list[int]], list[dict]]:
+    """Return the names in each long window that is known to be complete, by its end, and the late events."""
+    watermark, shorts, late = 0, {}, []
     for event in events:
         start = event["at"] // SHORT * SHORT
         if start + SHORT <= watermark:
             late.append(event)
         else:
-            windows.setdefault((start + offset) // LONG * LONG + LONG, []).extend(event["names"])
+            shorts.setdefault(start, []).append(event)
         watermark = max(watermark, event["at"])
-    return windows, late
+    del shorts[open_start := max(shorts)]
+    time_of, offset = STAMPS[stamp]
+    windows, times = {}, []
+    for start, members in shorts.items():
+        times.append(time_of(start, members[0]["at"]))
+        windows.setdefault(times[-1] // LONG * LONG + LONG, []).extend(one["names"][0] for one in members)
+    until = max(times) if offset is None else open_start + offset
+    return {end: sorted(names) for end, names in windows.items() if end <= until}, late
 
 
-@pytest.mark.reaches("a partition is filtered out", "outcomes are pruned", "a correction is refused")
-@random_examples(6)
+@pytest.mark.reaches(
+    "a partition is filtered out", "outcomes are pruned", "a correction is refused", "a gap", "an unusual time"
+)
+@random_examples(10)
 def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
     with small_simulation(rng := Random(seed)) as sim:
-        stamp, topic = rng.choice(["start", "end"]), Topic(is_noisy=rng.random() < 0.6)
+        stamp, topic = rng.choice(list(STAMPS)), Topic(is_noisy=rng.random() < 0.6)
+        if STAMPS[stamp][1] is None:
+            reach("an unusual time")
         for server in servers(stamp):
             sim.serve(server)
         if topic.is_noisy:
@@ -98,17 +119,22 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
         keep = rng.choice([1, 1000])
         route = ["plain.wanted", "short.add", "stamp.value", "long.add"]
         supervisor = Supervisor(sim, "chain", lambda client: client.run("chain", topic, route, into=topic, keep=keep))
-        offset = SHORT * (stamp == "end")
-        # The last two events fill a long window's last short one and open the next, so that it is known to be complete.
-        last = 4 * LONG - offset
-        times = [*(at - rng.choice([0, 0, 0, 12]) for at in range(15, last - 5, 5)), last - 5, last]
-        topic.events = [{"at": at, "names": [name]} for name, at in enumerate(times)]
-        expected, late = judge(topic.events, offset)
+        times = [at - rng.choice([0, 0, 0, 12]) for at in range(15, rng.randrange(60, 4 * LONG), 5)]
+        times.append(max(times) + rng.choice([5, 25, 2 * LONG]))
+        if times[-1] - max(times[:-1]) > 2 * SHORT:
+            reach("a gap")
+        events = [{"at": at, "names": [name]} for name, at in enumerate(times)]
+        complete, late = judge(events, stamp)
         supervisor.faults = [generate_fault(rng)]
         supervisor.start()
+        for count in sorted(rng.sample(range(1, len(events)), 2)):  # the long stage becomes idle in each pause
+            topic.events, resume_at = events[:count], sim.now + 2 * IDLE_S
+            supervisor.wait_until(lambda resume_at=resume_at: sim.now >= resume_at)
+        topic.events = events
 
-        complete = {end: sorted(names) for end, names in expected.items() if end <= 4 * LONG}
-        assert supervisor.wait_until(lambda: len(topic.windows) == len(complete)), "a complete window stays open"
+        assert supervisor.wait_until(lambda: len(topic.windows) >= len(complete)), "a complete window stays open"
+        rest_at = sim.now + 3 * IDLE_S
+        supervisor.wait_until(lambda: sim.now >= rest_at)
         assert {one["end"]: sorted(one["value"]["names"]) for one in topic.windows.values()} == complete
 
         def kept() -> set[int]:

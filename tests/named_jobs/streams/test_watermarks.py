@@ -154,6 +154,30 @@ def test_idle_stage_leaves_its_window_open_for_the_results_of_earlier_ones(shift
         assert sim.client().run("job", source, [*route, "last.add"]).stream.late == 0
 
 
+@pytest.mark.parametrize(
+    ("window", "time_of"),
+    [
+        (Window(4, idle=1), lambda start: start / 10),
+        (Window(1, idle=1), lambda start: 0),
+        (Window(10, late=15, idle=1), lambda start: start + start % 20 / 10 - 10 * (start == 50) + 1),
+    ],
+    ids=["counts windows", "constant", "goes back within `late`"],
+)
+def test_idle_stage_with_an_unusual_time_makes_no_result_of_an_earlier_one_late(window, time_of):
+    class Last(WindowedServer):
+        def time(self, result: dict) -> float:
+            return time_of(result["start"])
+
+        def add(self, one: dict, other: dict) -> dict:
+            return one
+
+    Last.window = window
+    source = Topic([(3 * n, 0, 10 * n) for n in range(8)])
+    with simulate(Count, name="count") as sim:
+        sim.serve(Last, name="last")
+        assert sim.client().run("job", source, ["count.add", "last.add"]).stream.late == 0
+
+
 @pytest.mark.parametrize(("ahead", "failed"), [({}, [1]), ({"ahead": None}, [2])])
 def test_time_in_milliseconds_fails_alone_unless_the_limit_is_lifted(ahead, failed):
     class Limited(Count):
