@@ -6,13 +6,13 @@ Messages are stored in chunks, so a chunk with failures is replaced by smaller c
 from __future__ import annotations
 
 import time
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Iterable
 
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.records import NumberedIds, load_chunk, load_results, pack, unpack
 from palm.named_jobs.source_records import select_records
-from palm.ports.journal import Transaction
+from palm.ports.journal import Row, Transaction
 
 NEVER = 1e18
 """The time of a row that has only failures, which keeps it out of every later search for old rows."""
@@ -36,20 +36,17 @@ def prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
     limits = [job.id, before, acked if lowest is None else min(acked, lowest)]
     tx.execute(f"DELETE {old_inputs} AND NOT EXISTS ({_FAILURES})", limits)
     query = f"SELECT start {old_inputs} AND NOT EXISTS ({_FAILURES} AND state = 'queued') LIMIT {MAX_REWRITES}"
-    stop_at = time.monotonic() + MAX_REWRITE_S
-    for (start,) in tx.execute(query, limits):
+    for (start,) in _while_time_remains(tx.execute(query, limits)):
         _keep_only_failures(tx, job, start)
-        if time.monotonic() > stop_at:
-            break
 
-    old_results = "FROM palm_emitted WHERE job = ? AND emitted_at < ?"
-    tx.execute(f"DELETE {old_results} AND failures = 0", [job.id, before])
-    for (number,) in tx.execute(f"SELECT number {old_results} LIMIT {MAX_REWRITES}", [job.id, before]):
+    old_results, limits = "FROM palm_emitted WHERE job = ? AND emitted_at < ?", [job.id, before]
+    tx.execute(f"DELETE {old_results} AND failures = 0", limits)
+    for (number,) in _while_time_remains(tx.execute(f"SELECT number {old_results} LIMIT {MAX_REWRITES}", limits)):
         [(data,)] = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job.id, number])
         errors = pack([(id, value, is_error) for id, value, is_error in unpack(data) if is_error])
         update = "UPDATE palm_emitted SET data = ?, emitted_at = ? WHERE job = ? AND number = ?"
         tx.execute(update, [errors, NEVER, job.id, number])
-    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", [job.id, before])
+    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", limits)
 
 
 def allow_pruning(tx: Transaction, job: int, starts: Iterable[int]) -> None:
@@ -58,19 +55,27 @@ def allow_pruning(tx: Transaction, job: int, starts: Iterable[int]) -> None:
     tx.executemany("UPDATE palm_inputs SET read_at = ? WHERE job = ? AND start = ? AND read_at = ?", rows)
 
 
+def _while_time_remains(rows: Iterable[Row]) -> Iterable[Row]:
+    stop_at = time.monotonic() + MAX_REWRITE_S
+    return takewhile(lambda _: time.monotonic() < stop_at, rows)
+
+
 def _keep_only_failures(tx: Transaction, job: JobInfo, start: int) -> None:
-    """Replace a chunk with one for each run of consecutive failed messages."""
+    """Replace a chunk with one for each run of consecutive failed messages.
+
+    The writes are deferred, because a round trip for each failure would let a busy stream outrun its pruning.
+    """
     chunk, results = load_chunk(tx, job.id, job.prefix, start), load_results(tx, job.id, start)
     query = "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?"
     failed = {sequence for (sequence,) in tx.execute(query, [job.id, start, chunk.sequences.stop])}
-    tx.execute("DELETE FROM palm_inputs WHERE job = ? AND start = ?", [job.id, start])
+    tx.defer("DELETE FROM palm_inputs WHERE job = ? AND start = ?", [job.id, start])
     for run in [list(run) for has_failed, run in groupby(chunk.sequences, failed.__contains__) if has_failed]:
         key, part = [job.id, run[0]], slice(run[0] - start, run[-1] + 1 - start)
         ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids[part])
         data = pack((chunk.type_codes[part], chunk.payloads[part]))
-        tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", [*key, run[-1] + 1, NEVER, ids, data])
+        tx.defer("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", [*key, run[-1] + 1, NEVER, ids, data])
         if records := select_records(chunk.records, run):
-            tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*key, pack(records)])
+            tx.defer("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*key, pack(records)])
         if rejected := [sequence for sequence in run if sequence in results]:  # a retry must know who has the results
             data = pack((rejected, [results[sequence] for sequence in rejected]))
-            tx.execute("INSERT INTO palm_results VALUES (?, ?, 0, ?)", [*key, data])
+            tx.defer("INSERT INTO palm_results VALUES (?, ?, 0, ?)", [*key, data])

@@ -340,7 +340,7 @@ class WindowedStage(WatermarkedStage):
         self._offsets_table = StateTable(job.id, OFFSETS_STAGE)
         stored = job.read(lambda tx: self._offsets_table.get(tx, (index, b"")))
         self._offsets: list[list[int]] = unpack(stored) if stored else []
-        """The lowest and the highest `[time - start, start]` of those results, where `start` is that of their window."""
+        """The lowest and the highest `[time - start, start]` of those results. `start` is that of their window."""
         self._value_encoding = description.value_encoding
         job.read(partial(self._server.check_shape, shape))
 
@@ -437,7 +437,7 @@ class WindowedStage(WatermarkedStage):
         if self.earlier is None or not (self._offsets and self._watermarks.by_partition):
             return
         earlier, (lowest, _), (highest, _) = self.earlier.window, *self._offsets
-        is_within = 0 <= lowest and highest <= earlier.size_us
+        is_within = lowest >= 0 and highest <= earlier.size_us
         is_fixed = lowest == highest and not 0 < lowest < earlier.size_us  # the times of events may agree by chance
         # One result shows little: a time in another unit, or rounded to a day, may also be that of its window's start.
         if self._offsets[0] == self._offsets[1] and not (is_within and self.window.size_us >= earlier.step_us):
