@@ -95,9 +95,6 @@ class Merge(Connector):
         if all(feed.taken.is_finished for feed in feeds):
             return None
         with shared.changed:
-            for feed in feeds:
-                feed.is_wanted = True
-            shared.changed.notify_all()
             shared.wait(self._next_feed, MAX_PAUSE_S / 10)
             chosen = self._next_feed()
             batch = RecordBatch((), None) if chosen is None else chosen.take()
@@ -154,7 +151,7 @@ class _Feed:
         self.ready: RecordBatch | Exception | None = None
         """The next batch, whose position is a `_Place`."""
         self.ackable: Any = None
-        self.is_wanted = self.is_closing = self.is_stream = False
+        self.is_closing = self.is_stream = False
         self._shared, self._source, self._place = shared, source, place
         self.types = shared.types.of_field(name)
         self._job = job._replace(types=self.types)
@@ -236,7 +233,7 @@ class _Feed:
         return self.is_closing or self.ackable != self._acked
 
     def _can_read(self) -> bool:
-        return self.is_wanted and self.ready is None and not self._place.is_finished
+        return self.ready is None and not (self._place.is_finished or self._shared.pending_opens)
 
     def _fetch(self) -> bool:
         """Make the next batch ready. Returns False if the source had nothing new."""

@@ -30,8 +30,8 @@ from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
+from palm.named_jobs.streams.tables import write_of
 from palm.named_jobs.streams.timed import TimedStage
-from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
@@ -49,6 +49,11 @@ repeated.
 
 IDLE_CHECK_INTERVAL_S = 0.1
 RESET_CHECK_INTERVAL_S = 2.0
+
+_SAVE_NEXT_SEQUENCE = (
+    "INSERT INTO palm_streams (job, next_sequence) VALUES (?, ?) "
+    "ON CONFLICT (job) DO UPDATE SET next_sequence = excluded.next_sequence"
+)
 
 
 class BatchSize:
@@ -96,7 +101,8 @@ class StreamSender:
         self._numbered, self._last_record = Numbered(job.shared.prefix), NO_RECORD
         self._is_finished = False
         self._retries = -1
-        self._next_sequence = job.read(self._read_next_sequence)
+        rows = job.read(lambda tx: tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [job.id]))
+        self._next_sequence: int = rows[0][0] if rows else 0
         """The first sequence number that has not been in a batch. A lower one is a retry or has been postponed."""
         self._passed = 0
         """The messages below this sequence number are known to have passed the whole route."""
@@ -196,7 +202,7 @@ class StreamSender:
                 self._job, batch, self._next_sequence, self._ranked_from, is_retry, changes
             )
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
-        changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
+        changes.writes.append(write_of(_SAVE_NEXT_SEQUENCE, self._job.id, self._next_sequence))
         with self._job.concurrently(self._classify_next_batch) if self._has_backlog() else nullcontext():
             results, set_aside = self._pass_through(events_by_stage, changes)
             postponed: set[Any] = {event.sequence for event in set_aside if event.is_postponed}
@@ -240,15 +246,14 @@ class StreamSender:
     def _close_idle_windows(self) -> None:
         is_pending = False  # whether the `idle` of an earlier stage has yet to close its windows
         for stage in self._windows:
-            if not stage.has_open_windows or stage.window.idle_s is None:
+            if not stage.has_open_windows or stage.idle_s is None:
                 continue
-            is_idle = self._job.source_wait_s() - stage.last_event_at >= stage.window.idle_s
-            if is_idle and is_pending:
-                stage.close_complete()
-            # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
-            elif is_idle and not (self._job.has_backlog() or stage.awaits_unread_records):
-                stage.close_all(is_finished=False)
-            if is_idle:
+            if self._job.source_wait_s() - stage.last_event_at >= stage.idle_s:
+                if is_pending:
+                    stage.close_complete()
+                # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
+                elif not (self._job.has_backlog() or stage.awaits_unread_records):
+                    stage.close_all(is_finished=False)
                 self._emit_closed_windows()
             is_pending |= stage.has_open_windows
 
@@ -345,27 +350,10 @@ class StreamSender:
             endings, ranks = _endings_of(sequences, results, errors, emitted)
         else:
             ranks = dict(zip(sequences, results.ranks, strict=True))
-
-        def write(tx: Transaction) -> None:
-            changes.write(tx)
-            save_set_aside(tx, self._job.id, set_aside, self._timed_from)
-
+        changes.writes.append(partial(save_set_aside, self._job.id, set_aside, self._timed_from))
         shared.flush()  # the stages rely on there being at most one uncommitted batch
         shared.set_preparing(bool(self._waiting))
-        shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, write, ranks))
-
-    # -- the journal --------------------------------------------------------------------------------------------------
-
-    def _read_next_sequence(self, tx: Transaction) -> int:
-        rows = tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [self._job.id])
-        return int(rows[0][0]) if rows else 0
-
-    def _write_next_sequence(self, sequence: int, tx: Transaction) -> None:
-        tx.execute(
-            "INSERT INTO palm_streams (job, next_sequence) VALUES (?, ?) "
-            "ON CONFLICT (job) DO UPDATE SET next_sequence = excluded.next_sequence",
-            [self._job.id, sequence],
-        )
+        shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, changes.write, ranks))
 
 
 def _endings_of(

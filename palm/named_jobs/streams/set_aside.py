@@ -80,10 +80,8 @@ def set_aside_in(events: Events, stage: int) -> list[SetAside]:
     return found
 
 
-def save_set_aside(tx: Transaction, job: int, events: list[SetAside], timed_from: float) -> None:
+def save_set_aside(job: int, events: list[SetAside], timed_from: float, tx: Transaction) -> None:
     """Store the events, and the ranks that their retries will need. `timed_from` is the first timed stage."""
-    if not events:
-        return
     rows = []
     ranks: dict[Name, list[int]] = {}
     pack_once = cache(pack_error)  # many events may share one error

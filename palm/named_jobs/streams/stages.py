@@ -35,7 +35,7 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
-from palm.named_jobs.streams.tables import StateKey, StateTable
+from palm.named_jobs.streams.tables import StateKey, StateTable, Write, write_of
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks, describe_partition, merged_partition_of
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm, convert
@@ -64,6 +64,10 @@ is stored for it.
 
 NO_CORRECTION = "its result cannot be corrected, because a later window would count the other events twice"
 
+_INSERT_STAGE = (
+    "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
+)
+
 _WINDOW_START = re.compile(r"window\.\d+\.(-?\d+)\.")
 """Finds the start of a window in the id of its result, which the stateless and keyed stages after it keep."""
 
@@ -74,7 +78,7 @@ class Changes:
     batch's states and results used.
     """
 
-    writes: list[Callable[[Transaction], None]] = field(default_factory=list)
+    writes: list[Write] = field(default_factory=list)
     size_bytes: int = 0
     patience_s: float = inf
     """How long each stage may work on the batch before it postpones the remaining events."""
@@ -161,7 +165,7 @@ class KeyedStage:
 
     def process(self, events: Events, changes: Changes) -> Events:
         results = self._server.apply(events, self._server.ready_events(events, changes), None, changes)
-        changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
+        changes.writes.append(write_of(_INSERT_STAGE, self._job.id, self.index, NO_WINDOW, NO_WATERMARK))
         restore_digits(self._job, self.index, events, results)
         return next_events(events, results)
 
@@ -250,7 +254,9 @@ class WatermarkedStage(ABC):
             self._reopened_until = max(self._reopened_until, self._watermarks.combined)
             self._watermarks.reset(reset_to)
             self._on_reset(reset_to)
-            self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
+            clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
+            changes = Changes([self._save_watermarks(), write_of(clear, *self._key, reset_to)])
+            self._job.shared.record(Progress(write=changes.write))
 
     @abstractmethod
     def close_all(self, *, is_finished: bool) -> None:
@@ -265,8 +271,8 @@ class WatermarkedStage(ABC):
         """Note that the watermark has moved back."""
 
     def _reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float) -> int:
-        if self._files:
-            return self._watermarks.reachable_in_files(self._files.last_file)
+        if self._files:  # until the last file is read, one may follow that covers the same hours
+            partitions = {self._files.last_file: None}
         return self._watermarks.reachable(partitions if self._reads_source else {}, processed, time.monotonic())
 
     def _advance_to(self, watermark_us: int) -> None:
@@ -284,25 +290,18 @@ class WatermarkedStage(ABC):
                 self._watermarks.by_partition, self._reopened_until = dict(pairs), reopened_until
         self._explanation = self._explanations.get(tx, (self.index, b""))
 
-    def _save_watermarks(self) -> Callable[[Transaction], None]:
+    def _save_watermarks(self) -> Write:
         """Return a write that stores the watermarks as they are now."""
         values = [self._watermarks.combined, pack(list(self._watermarks.by_partition.items())), self._reopened_until]
-
-        def write(tx: Transaction) -> None:
-            tx.execute(
-                "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
-                "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (job, stage) DO UPDATE SET shape = excluded.shape, "
-                "watermark = excluded.watermark, partitions = excluded.partitions, "
-                "reopened_until = excluded.reopened_until",
-                [*self._key, self._shape, *values],
-            )
-
-        return write
-
-    def _finish_reset(self, reset_to: int, save: Callable[[Transaction], None], tx: Transaction) -> None:
-        save(tx)
-        clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
-        tx.execute(clear, [*self._key, reset_to])
+        return write_of(
+            "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
+            "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (job, stage) DO UPDATE SET shape = excluded.shape, "
+            "watermark = excluded.watermark, partitions = excluded.partitions, "
+            "reopened_until = excluded.reopened_until",
+            *self._key,
+            self._shape,
+            *values,
+        )
 
     def _future_error(self, id: str, time_us: int) -> MessageFailed:
         return MessageFailed(
@@ -574,12 +573,6 @@ class _StatefulServer:
         query = "SELECT shape FROM palm_stream_stages WHERE job = ? AND stage = ? AND shape NOT IN (?, ?)"
         for (stored,) in tx.execute(query, [self._job.id, self._index, shape, earlier]):
             raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
-
-    def save_shape(self, shape: str, tx: Transaction) -> None:
-        tx.execute(
-            "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
-            [self._job.id, self._index, shape, NO_WATERMARK],
-        )
 
     def _columns_of(self, keys: list[Any]) -> tuple[list[int], list[bytes]]:
         """Split the keys of `States` into the table's columns `window_end` and `key`."""

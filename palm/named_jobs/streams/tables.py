@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from functools import cache
 from itertools import chain
-from typing import Any, Iterable, Sequence
+from typing import Any, Callable, Iterable, Sequence
 
 from palm.named_jobs.records import pack, unpack
 from palm.ports.journal import Row, Transaction
@@ -31,6 +31,14 @@ RETRIABLE_STEPS = (
     f"WHERE timed.job = palm_stream_failures.job AND shape = '{TIMERS}')"
 )
 """The condition for the rows of `palm_stream_failures` that have no message, and are retried by themselves."""
+
+
+Write = Callable[[Transaction], Any]
+"""A part of a commit, which runs later on the committer's thread."""
+
+
+def write_of(sql: str, *parameters: object) -> Write:
+    return lambda tx: tx.execute(sql, parameters)
 
 
 class StateTable:

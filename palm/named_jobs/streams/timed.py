@@ -43,9 +43,8 @@ from palm.named_jobs.streams.stages import (
     seconds_text,
 )
 from palm.named_jobs.streams.steps import EVENT, RETRY, TIMER, Entry, Page, Position, StepSender
-from palm.named_jobs.streams.tables import TIMED_STATE, TIMERS, StateTable
+from palm.named_jobs.streams.tables import TIMED_STATE, TIMERS, StateTable, Write
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
-from palm.ports.journal import Transaction
 from palm.wire.streams import NO_TIMER, Description, KeyState
 
 AGENDA_STAGE = -1000
@@ -84,6 +83,8 @@ class TimedStage(WatermarkedStage):
         super().__init__(job, index, description, TIMERS, idle_s, reads_source=reads_source)
         self.gives, self._server.needs_times = description.gives, self.has_time
         self.is_behind = True
+        self.follows_clock = idle_s is not None or not self.has_time
+        self.uses_stored_times = reads_source and not self.has_time
         self._agenda = StateTable(job.id, AGENDA_STAGE - index)
         self._steps = StepSender(job, index, sends_singly=description.applies_singly or job.has_deadline)
         self._page_rows = 0
@@ -95,14 +96,6 @@ class TimedStage(WatermarkedStage):
         self._summary = _Summary(**unpack(stored)) if stored else _Summary()
         job.read(partial(self._server.check_shape, TIMERS, earlier=NO_WINDOW))
         self._sweep()
-
-    @property
-    def follows_clock(self) -> bool:
-        return self.idle_s is not None or not self.has_time
-
-    @property
-    def uses_stored_times(self) -> bool:
-        return self._reads_source and not self.has_time
 
     def process(self, events: Events, changes: Changes) -> Events:
         indexes = self._server.ready_events(events, changes)
@@ -235,14 +228,9 @@ class TimedStage(WatermarkedStage):
     def _on_reset(self, reset_to: int) -> None:
         self._summary.newest_us, self._idle_from_us = min(self._summary.newest_us, reset_to), None
 
-    def _save_watermarks(self) -> Any:
-        save, summary = super()._save_watermarks(), pack(self._summary)
-
-        def write(tx: Transaction) -> None:
-            save(tx)
-            self._agenda.save(tx, [(*_SUMMARY_KEY, summary)])
-
-        return write
+    def _save_watermarks(self) -> Write:
+        save_summary = partial(self._agenda.save, rows=[(*_SUMMARY_KEY, pack(self._summary))])
+        return Changes([super()._save_watermarks(), save_summary]).write
 
     # -- the agenda ---------------------------------------------------------------------------------------------------
 

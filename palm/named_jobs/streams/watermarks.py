@@ -82,7 +82,7 @@ class Watermarks:
             del self._quiet_since[partition]
             self._awaited_ends.pop(partition, None)
 
-    def reachable(self, partitions: Mapping[int, CaughtUp | None], processed: float, now: float) -> int:
+    def reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float, now: float) -> int:
         """Return the value to which `combined` can advance.
 
         `partitions` is as in `SharedState.partitions`, and `processed` is the number of messages that the stage has
@@ -97,11 +97,6 @@ class Watermarks:
         }
         self.holder = min(holding, key=holding.__getitem__, default=None)
         return max(self.combined, holding.get(self.holder, self.highest))
-
-    def reachable_in_files(self, last_file: str) -> int:
-        """Like `reachable`. Until the last file is read, a file may follow that covers the same hours."""
-        self.holder = last_file
-        return max(self.combined, self.by_partition.get(last_file, NO_WATERMARK))
 
     def reset(self, watermark: int) -> None:
         self.combined = min(self.combined, watermark)
