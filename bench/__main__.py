@@ -15,7 +15,7 @@ from bench.figures import Figure
 
 NAMES = (
     *("shapes", "other_shapes", "word_count", "word_count_keys", "word_count_memory"),
-    *("keyed_totals", "keyed_million", "keyed_memory", "sessions"),
+    *("keyed_totals", "keyed_million", "keyed_memory", "sessions", "timers_memory"),
     *("csv_job", "file_memory", "pydantic_models"),
     *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
