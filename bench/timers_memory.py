@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import closing
 from pathlib import Path
 from time import monotonic, sleep
@@ -103,7 +103,7 @@ class _Stream:
     def ack(self, position: Any) -> None:
         pass
 
-    def write(self, output: palm.Output) -> None:
+    def write(self, output: Sized) -> None:
         self.fired += len(output)
 
     def _sample(self) -> list[float]:

@@ -178,7 +178,7 @@ class WatermarkedStage(ABC):
     """
 
     settings = "class"
-    """Where the user sets `late`, `idle` and `ahead`."""
+    """The name that errors use for the object with the options `late`, `idle` and `ahead`."""
 
     def __init__(
         self,
