@@ -10,8 +10,6 @@ from contextlib import suppress
 from itertools import accumulate, chain, filterfalse, pairwise, repeat
 from typing import Any, Sequence
 
-from google.protobuf.message import DecodeError
-
 from palm.core.message import Failure
 from palm.core.reduction.folding import MAX_KEYS, PartialResult
 from palm.core.reduction.keys import encoding_and_identity
@@ -21,6 +19,7 @@ from palm.wire.columns import Columns, decode_columns, has_columns
 from palm.wire.failure import encode_failure
 from palm.wire.metadata import ENDS_IN_MAP_REDUCE, FINISHES, HAS_PAIRS
 from palm.wire.palm_pb2 import Fold, KeyIdentities
+from palm.wire.parsing import parse
 
 FINISH = Fold(finish=True).SerializeToString()
 """Precedes a table whose keys are to be finished, and the table of their results."""
@@ -175,7 +174,4 @@ def _parse_table(raw: bytes) -> Fold:
 
 
 def _parse(raw: bytes) -> Fold:
-    try:
-        return Fold.FromString(raw)
-    except DecodeError as error:
-        raise BadFrame("cannot parse a partial result") from error
+    return parse(Fold, raw, "cannot parse a partial result")

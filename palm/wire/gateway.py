@@ -8,10 +8,11 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.sequence_ranges import as_range
-from palm.errors import BadFrame, BadRequest, DeadlineExpired, HandlerFailed, Overloaded, PalmError, WaitTimeout
+from palm.errors import BadRequest, DeadlineExpired, HandlerFailed, Overloaded, PalmError, WaitTimeout
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import packed_field
 from palm.wire.failure import shorten
+from palm.wire.parsing import parse
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
@@ -73,10 +74,7 @@ class MultipleResults(bytes):
 
 def decode_up(data: bytes) -> Up:
     """Decode a WebSocket message from a client. Raises BadFrame if it is malformed."""
-    try:
-        up = pb.Up.FromString(data)
-    except DecodeError as error:
-        raise BadFrame("the message is not an `Up` from protos/gateway.proto") from error
+    up = parse(pb.Up, data, "the message is not an `Up` from protos/gateway.proto")
     begin = _decode_begin(up.begin) if up.HasField("begin") else None
     return Up(up.job, begin, up.payload[:], up.end, up.taken, up.cancel, up.withheld, len(data))
 

@@ -106,8 +106,6 @@ class ProcessRecord:
     usage: list[UsageSample] = field(default_factory=list)
 
 
-_PEER_FIELDS = (FrameEvent._fields.index("src"), FrameEvent._fields.index("dst"))
-_FUNCTION_FIELD = (CallEvent._fields.index("function"),)
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(RecordLine).decode
 
@@ -192,9 +190,9 @@ def _new_process(name: str, number: int, entry: RecordLine) -> ProcessRecord:
         host=entry.host,
         machine=entry.machine,
         cores=entry.cores,
-        sent=Rows(FrameEvent, _PEER_FIELDS),
-        received=Rows(FrameEvent, _PEER_FIELDS),
-        handled=Rows(CallEvent, _FUNCTION_FIELD),
+        sent=Rows(FrameEvent),
+        received=Rows(FrameEvent),
+        handled=Rows(CallEvent),
     )
 
 

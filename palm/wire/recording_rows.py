@@ -5,22 +5,18 @@ recording of a run can have millions of rows.
 from __future__ import annotations
 
 from array import array
-from typing import Any, Callable, Generic, Iterable, Iterator, TypeVar
+from typing import Any, Callable, Generic, Iterable, Iterator, TypeVar, get_type_hints
 
 Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 class Rows(Generic[Row]):
-    """A compact list of named tuples of the type `kind`. The `string_fields` argument lists the indices of the string
-    fields.
-    """
+    """A compact list of named tuples of the type `kind`, whose fields are integers and strings."""
 
-    __slots__ = ("_kind", "_numbers", "_string_ids", "_width", "_string_fields")
-
-    def __init__(self, kind: type[Row], string_fields: tuple[int, ...]) -> None:
+    def __init__(self, kind: type[Row]) -> None:
         self._kind: Callable[..., Row] = kind
         self._width = len(kind.__annotations__)
-        self._string_fields = string_fields
+        self._string_fields = [index for index, hint in enumerate(get_type_hints(kind).values()) if hint is str]
         self._numbers = array("q")
         self._string_ids: dict[str, int] = {}
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from google.protobuf.message import DecodeError
-
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import Header, Joined, PartFailed, Split, TaskKind
 from palm.errors import BadFrame
@@ -18,6 +16,7 @@ from palm.wire.palm_pb2 import Failure as FailureMessage
 from palm.wire.palm_pb2 import Joined as JoinedMessage
 from palm.wire.palm_pb2 import PartFailed as PartFailedMessage
 from palm.wire.palm_pb2 import Split as SplitMessage
+from palm.wire.parsing import parse
 
 TEXT_BYTES = 1_024
 """The size limit for the error text of one failed part of a message. The error text is kept short because a message may
@@ -33,10 +32,7 @@ def decode_split(payload: bytes, header: Header) -> Split:
     """Decode the multiple results that a worker produced for one message with the given `header`. Raises `BadFrame` if
     a result is addressed to an invalid pipeline stage.
     """
-    try:
-        message = SplitMessage.FromString(payload)
-    except DecodeError as error:
-        raise BadFrame("cannot parse the results of a message") from error
+    message = parse(SplitMessage, payload, "cannot parse the results of a message")
     stages, results = message.stage[:], message.result[:]
     if not 1 <= len(stages) == len(results) <= MAX_PARTS:
         raise BadFrame("a message has no results, too many results, or a result without a destination stage")
@@ -70,10 +66,7 @@ def encode_joined(joined: Joined) -> bytes:
 
 
 def decode_joined(payload: bytes) -> Joined:
-    try:
-        message = JoinedMessage.FromString(payload)
-    except DecodeError as error:
-        raise BadFrame("cannot parse the parts of a message") from error
+    message = parse(JoinedMessage, payload, "cannot parse the parts of a message")
     parts: list[Any] = message.result[:]
     if not 1 <= len(parts) <= MAX_PARTS:
         raise BadFrame(f"a message has {len(parts)} parts; 1 to {MAX_PARTS} are allowed")

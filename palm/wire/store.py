@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import json
 from hashlib import blake2b
-from typing import Any, Iterable, Iterator, TypeVar
-
-from google.protobuf.message import DecodeError, Message
+from typing import Any, Iterable, Iterator
 
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
@@ -33,6 +31,7 @@ from palm.core.store_data.rows import (
 from palm.errors import BadFrame
 from palm.wire import store_pb2 as pb
 from palm.wire.header import is_peer
+from palm.wire.parsing import parse
 
 _KINDS = ("set", "delete", "drop")
 _MAX_TEXT_CHARS = 1_024
@@ -51,7 +50,7 @@ about expiry rows, and would reject a whole snapshot or database that contained 
 older release reads the expiry row as a harmless deletion instead.
 """
 
-_Message = TypeVar("_Message", bound=Message)
+_UNPARSABLE = "cannot parse a store message"
 
 
 # -- client requests and replies --------------------------------------------------------------------------------------
@@ -62,7 +61,7 @@ def write_request(request: Request) -> bytes:
 
 
 def read_request(payload: bytes) -> Request:
-    return _read_request(_parse(pb.StoreRequest, payload))
+    return _read_request(parse(pb.StoreRequest, payload, _UNPARSABLE))
 
 
 def write_reply(reply: Reply) -> bytes:
@@ -70,7 +69,7 @@ def write_reply(reply: Reply) -> bytes:
 
 
 def read_reply(payload: bytes) -> Reply:
-    return _read_reply(_parse(pb.StoreReply, payload))
+    return _read_reply(parse(pb.StoreReply, payload, _UNPARSABLE))
 
 
 def _request(request: Request) -> pb.StoreRequest:
@@ -191,7 +190,7 @@ def write_command(command: Command) -> bytes:
 
 
 def read_command(payload: bytes) -> Command:
-    message = _parse(pb.StoreWord, payload)
+    message = parse(pb.StoreWord, payload, _UNPARSABLE)
     term = _checked_number(message.term)
     match message.WhichOneof("word"):
         case "ask":
@@ -221,7 +220,7 @@ def write_answer(answer: Answer) -> bytes:
 
 
 def read_answer(payload: bytes) -> Answer:
-    message = _parse(pb.StoreAnswer, payload)
+    message = parse(pb.StoreAnswer, payload, _UNPARSABLE)
     term = _checked_number(message.term)
     match message.WhichOneof("answer"):
         case "image":
@@ -313,9 +312,7 @@ def _row(row: Row) -> pb.StoreRow:
         case KeyRow(key, None):
             return pb.StoreRow(held=pb.StoreRow.Held(key=key, gone=True))
         case KeyRow(key, StoreItem() as item):
-            message = pb.StoreRow()
-            _fill_key_row(message.held, key, item)
-            return message
+            return pb.StoreRow(held=pb.StoreRow.Held(key=key, value=bytes(item.value), version=item.version))
         case ReplyRow(job, sequence, reply):
             reply_row = pb.StoreRow.Said(
                 job=_job(job), sequence=sequence, reply=None if reply is None else _reply(reply)
@@ -413,7 +410,7 @@ class DiskReader:
     def rows(self, records: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
         """Yield the store rows that these on-disk records encode. Raises `BadFrame` if a record is corrupt."""
         for _, value in records:
-            message = _parse(pb.StoreRow, value)
+            message = parse(pb.StoreRow, value, _UNPARSABLE)
             held = message.held
             if 0 < held.version < _NUMBER_LIMIT and not held.grown:  # fast path: there may be millions of these
                 yield KeyRow(held.key, StoreItem(held.value, held.version))
@@ -511,10 +508,3 @@ def _checked_number(value: int) -> int:
     if value >= _NUMBER_LIMIT:
         raise BadFrame("a number in a store message is out of range")
     return value
-
-
-def _parse(kind: type[_Message], payload: bytes) -> _Message:
-    try:
-        return kind.FromString(payload)
-    except DecodeError as error:
-        raise BadFrame("cannot parse a store message") from error

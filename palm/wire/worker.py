@@ -18,6 +18,7 @@ from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
 from palm.wire.metadata import MAX_PROGRESS_BYTES, Metadata, metadata_of
+from palm.wire.parsing import parse
 from palm.wire.worker_messages import (
     CallResults,
     Expired,
@@ -205,11 +206,8 @@ def decode_outcomes(buffer: bytearray, shared: bytes = b"") -> list[Outcome]:
     `shared` holds any results that the worker wrote to shared memory before it sent these frames. The results in
     `shared` are concatenated `Ended` messages without length prefixes.
     """
-    try:
-        # When protobuf parses concatenated messages, it concatenates their repeated fields.
-        message = pb.Ended.FromString(shared + b"".join(_pop_frames(buffer)))
-    except DecodeError as error:
-        raise BadFrame("a worker process wrote an invalid outcome") from error
+    # When protobuf parses concatenated messages, it concatenates their repeated fields.
+    message = parse(pb.Ended, shared + b"".join(_pop_frames(buffer)), "a worker process wrote an invalid outcome")
     # Slicing builds a list in one step, whereas `list(...)` goes item by item.
     outcomes: list[Outcome] = message.payload[:]  # type: ignore[assignment]  # a fresh list
     kinds = message.outcome[:]
@@ -237,10 +235,7 @@ _length = Struct(">I").unpack_from
 
 
 def _decode_message(body: bytes) -> WorkerMessage:
-    try:
-        message = pb.FromWorker.FromString(body)
-    except DecodeError as error:
-        raise BadFrame("a worker process sent an invalid message") from error
+    message = parse(pb.FromWorker, body, "a worker process sent an invalid message")
     match message.WhichOneof("word"):
         case "ring":
             return OutcomesReady(message.ring.over, message.ring.took_ns, message.ring.more)
