@@ -132,9 +132,7 @@ def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
     if not isinstance(route, Branching):
         return route[: stage + 1], route[stage + 1 :]
     assert stage not in route.within, "a route cannot be cut inside a branch"
-    index = -1
-    for _ in range(stage + 1):
-        index = route.shape.index(".", index + 1)
+    index = _dot_indices(route)[stage]
     head, tail = route[: stage + 1], route[stage + 1 :]
     return build_route(head, route.shape[: index + 1]), build_route(tail, route.shape[index + 1 :]) if tail else ()
 
@@ -143,8 +141,12 @@ def slice_route(route: Route, start: int, stop: int) -> Route:
     """Return the stages in `range(start, stop)`. The slice must not cut through a group of branches."""
     if not isinstance(route, Branching):
         return route[start:stop]
-    dots = [-1, *(index for index, char in enumerate(route.shape) if char == "."), len(route.shape)]
+    dots = [-1, *_dot_indices(route), len(route.shape)]
     return build_route(route[start:stop], route.shape[dots[start] + 1 : dots[stop + 1]])
+
+
+def _dot_indices(route: Branching) -> list[int]:
+    return [index for index, char in enumerate(route.shape) if char == "."]
 
 
 def parse_stage(text: object) -> Stage:
@@ -228,27 +230,22 @@ class _Reader:
     """
 
     def __init__(self, stages: Sequence[Stage], shape: str) -> None:
-        self._stages = stages
-        self._shape = shape
+        self._route = Branching(stages)
+        self._shape = self._route.shape = shape
         self._index = 0
         self._stage = 0
         self._after = [len(stages)] * len(stages)
-        self._branches: dict[int, tuple[Branch, ...]] = {}
-        self._joins: dict[int, int] = {}
-        self._within: dict[int, int] = {}
+        self._route.branches = {}
+        self._route.joins = {}
+        self._route.within = {}
 
     def route(self) -> Branching:
         last_stages = self._sequence(0, None)
-        if self._index != len(self._shape) or self._stage != len(self._stages):
-            raise BadRequest(f"the shape {self._shape!r:.200} does not match {len(self._stages)} stages")
-        assert all(self._after[end] == len(self._stages) for end in last_stages), "the last stages lead to the caller"
-        route = Branching(self._stages)
-        route.after = tuple(self._after)
-        route.branches = self._branches
-        route.joins = self._joins
-        route.within = self._within
-        route.shape = self._shape
-        return route
+        if self._index != len(self._shape) or self._stage != len(self._route):
+            raise BadRequest(f"the shape {self._shape!r:.200} does not match {len(self._route)} stages")
+        assert all(self._after[end] == len(self._route) for end in last_stages), "the last stages lead to the caller"
+        self._route.after = tuple(self._after)
+        return self._route
 
     def _sequence(self, depth: int, enclosing_split: int | None) -> list[int]:
         """Parse stages and nested branches until the current route or branch ends. Return the indices of the final
@@ -259,15 +256,15 @@ class _Reader:
         while self._index < len(self._shape) and self._shape[self._index] in ".[":
             if self._shape[self._index] == ".":
                 stage = self._stage
-                if stage >= len(self._stages):
+                if stage >= len(self._route):
                     raise BadRequest(f"the shape {self._shape!r:.200} has more stages than the route")
                 for end in last:
                     self._after[end] = stage
                 if split is not None:
                     self._after[split] = stage
-                    self._joins[stage] = split
+                    self._route.joins[stage] = split
                 if enclosing_split is not None:
-                    self._within[stage] = enclosing_split
+                    self._route.within[stage] = enclosing_split
                 last, split = [stage], None
                 self._index += 1
                 self._stage += 1
@@ -293,7 +290,7 @@ class _Reader:
             first = self._stage
             name = self._name()
             last_stages += self._sequence(depth + 1, split)
-            branches.append(Branch(name or str(self._stages[first]), first))
+            branches.append(Branch(name or str(self._route[first]), first))
             if self._index >= len(self._shape) or self._shape[self._index] not in "|]":
                 raise BadRequest(f"the branches in the shape {self._shape!r:.200} are not closed")
             self._index += 1
@@ -302,7 +299,7 @@ class _Reader:
         if not 2 <= len(branches) <= MAX_BRANCHES:
             raise BadRequest(f"a fork of a route has 2 to {MAX_BRANCHES} branches, this one has {len(branches)}")
         names = [branch.name for branch in branches]
-        self._branches[split] = tuple(
+        self._route.branches[split] = tuple(
             Branch(branch.name if names.count(branch.name) == 1 else "", branch.first) for branch in branches
         )
         return last_stages
@@ -313,9 +310,7 @@ class _Reader:
             (index for sign in ".[|]" if (index := self._shape.find(sign, self._index)) >= 0), default=len(self._shape)
         )
         name = self._shape[self._index : end]
-        if not name:
-            return ""
-        if not name.endswith(":") or not is_name(name[:-1]):
+        if name and not (name.endswith(":") and is_name(name[:-1])):
             raise BadRequest(f"the shape {self._shape!r:.200} has an invalid branch name, {name!r:.200}")
         self._index = end
         return name[:-1]

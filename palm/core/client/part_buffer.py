@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any, Sequence
 
@@ -35,21 +36,16 @@ class PartBuffer:
     """Holds the finished parts of each split message until the message ends."""
 
     def __init__(self) -> None:
-        self.by_message: dict[int, PartTree[PartEnd]] = {}
-        self._bytes: dict[int, int] = {}
+        self.by_message: dict[int, PartTree[PartEnd]] = defaultdict(PartTree)
+        self._bytes: dict[int, int] = defaultdict(int)
 
     def add(self, siblings: PartRange, outcomes: Sequence[PartEnd]) -> tuple[int, int]:
         """Store the outcomes of some parts of one split. Return the number of parts that are not duplicates, and their
         size in bytes.
         """
-        sequence = siblings.sequence
-        tree = self.by_message.get(sequence)
-        if tree is None:
-            tree = self.by_message[sequence] = PartTree()
-            self._bytes[sequence] = 0
-        added = tree.add(siblings, outcomes)
+        added = self.by_message[siblings.sequence].add(siblings, outcomes)
         size = sum(map(len, added))
-        self._bytes[sequence] += size
+        self._bytes[siblings.sequence] += size
         return len(added), size
 
     def outcome(self, sequence: int) -> tuple[Payload, int] | None:

@@ -6,6 +6,7 @@ from bisect import insort
 from collections import deque
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from itertools import count
 from typing import Callable, Container, Sequence
 
 from palm.core.delivery.quarantine import Quarantine
@@ -52,7 +53,7 @@ class SendQueue:
         """Messages that were lost because a server instance at a later stage of the route died while holding them."""
         self.delayed: list[tuple[int, int, Waiting]] = []
         """A heap of the messages that are waiting for a backoff delay to pass."""
-        self._delay_count = 0
+        self._tie_breakers = count()
         self.connecting: list[Waiting] = []
         """Messages that wait for a connection to the instance that their key prefers, without holding up others."""
         self.refusals = 0
@@ -72,8 +73,7 @@ class SendQueue:
 
     def delay(self, group: Waiting, until: int) -> None:
         """Queue messages to be sent again at the time `until`."""
-        self._delay_count += 1
-        heappush(self.delayed, (until, self._delay_count, group))
+        heappush(self.delayed, (until, next(self._tie_breakers), group))
 
     def release_delayed(self, now: int) -> None:
         """Move the messages whose backoff delay has passed, or whose connection may be open, to the normal queue."""

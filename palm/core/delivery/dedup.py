@@ -195,9 +195,7 @@ class DedupTable:
 
     def _drop_empty_branches(self) -> None:
         """Remove the paths without ranges, so that `_branch_ranges` is true only if it has something to expand."""
-        for path, spans in list(self._branch_ranges.items()):
-            if not spans.ranges:
-                del self._branch_ranges[path]
+        self._branch_ranges = {path: spans for path, spans in self._branch_ranges.items() if spans.ranges}
 
     def _add_parts(self, parts: Sequence[int], results: list[bytes]) -> None:
         self._outcome_by_id.update(zip(parts, results or repeat(_RUNNING), strict=False))
@@ -246,8 +244,7 @@ class DedupTable:
         for earlier in self._earlier_destinations.values():
             earlier.difference_update(ended)
         for attempts in (self._latest_attempts, self._rejected_attempts):
-            for sequence in [sequence for sequence in attempts if sequence < watermark]:
-                del attempts[sequence]
+            _drop(attempts, [sequence for sequence in attempts if sequence < watermark])
 
     def record_metadata(self, metadata: Mapping[int, bytes]) -> None:
         """Store the metadata of individual messages until the client reports that those messages have ended."""

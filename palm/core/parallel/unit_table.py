@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import count, islice
 from typing import Collection, Iterable, Iterator, NamedTuple, Sequence
 
 from palm.core.delivery.quarantine import dead_instances_at_target
@@ -51,7 +51,7 @@ class UnitTable:
         self.suspects = Suspects()
         self.delayed: list[tuple[int, int, WorkUnit]] = []
         """A heap of the failed messages that are waiting for their retry delay to pass."""
-        self._delay_counter = 0
+        self._tie_breakers = count()
 
     @property
     def unit_of(self) -> dict[Header, dict[int, WorkUnit]]:
@@ -156,8 +156,7 @@ class UnitTable:
         unit back into the queue.
         """
         self.index(unit)
-        self._delay_counter += 1
-        heappush(self.delayed, (time, self._delay_counter, unit))
+        heappush(self.delayed, (time, next(self._tie_breakers), unit))
 
     def requeue_due(self, now: int) -> None:
         while self.delayed and self.delayed[0][0] <= now:

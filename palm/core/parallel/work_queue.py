@@ -7,7 +7,8 @@ workers.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
+from itertools import count
 from typing import Collection, Iterator, Sequence
 
 from msgspec import structs
@@ -120,23 +121,19 @@ class Backlog:
         """The number of messages in all queues."""
         self.counts: dict[int, int] = {}
         """The number of messages in each non-empty queue, indexed by the queue's ID (`Header.flow`)."""
-        self._queues: dict[int, FairQueue[WorkUnit]] = {}
-        self._lowest_order = self._highest_order = 0
-        """The lowest and highest ordering numbers given to work units so far. A work unit is moved to the front or the
-        back of the queue by giving it a new lowest or highest number.
-        """
+        self._queues: dict[int, FairQueue[WorkUnit]] = defaultdict(FairQueue)
+        self._orders = count(1)
+        """The source of `WorkUnit.order`. The next number puts a unit at the back, and its negative at the front."""
 
     def __iter__(self) -> Iterator[WorkUnit]:
         return (unit for queue in self._queues.values() for unit in queue)
 
     def append(self, unit: WorkUnit) -> None:
-        self._highest_order += 1
-        unit.order = self._highest_order
+        unit.order = next(self._orders)
         self._deque_for(unit).append(unit)
 
     def appendleft(self, unit: WorkUnit) -> None:
-        self._lowest_order -= 1
-        unit.order = self._lowest_order
+        unit.order = -next(self._orders)
         self._deque_for(unit).appendleft(unit)
 
     def put_back(self, rest: WorkUnit) -> None:
@@ -149,8 +146,6 @@ class Backlog:
         """
         self.count += unit.unfinished
         self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.unfinished
-        if unit.flow not in self._queues:
-            self._queues[unit.flow] = FairQueue()
         return self._queues[unit.flow].queue_for(unit.header)
 
     def heads(self) -> list[WorkUnit]:

@@ -8,6 +8,7 @@ messages. An idle sender closes all its connections, and then needs neither hear
 from __future__ import annotations
 
 from bisect import insort
+from collections import defaultdict
 from typing import Callable, Container, Iterable, Mapping
 
 from palm.core.bounded import put_bounded
@@ -72,7 +73,7 @@ class LinkPool:
     def __init__(self, links: Links) -> None:
         self.links = links
         self.effects: list[Effect] = []
-        self._servers: dict[str, _Server] = {}
+        self._servers: dict[str, _Server] = defaultdict(_Server)
         self._unknown_referrals: dict[Peer, None] = {}
         self._closed_at: dict[Peer, int] = {}
         """When each recently closed connection was closed, oldest first."""
@@ -95,7 +96,7 @@ class LinkPool:
 
     def add(self, instance: Instance, now: int) -> None:
         """Add an instance or update its registry record, and connect to the instance if the sender needs it."""
-        server, is_known = self._server(instance.server), instance.peer in self.links
+        server, is_known = self._servers[instance.server], instance.peer in self.links
         self.effects += self.links.record(instance, now)
         link = self.links.for_server(instance.server).get(instance.peer)
         if link is None:
@@ -146,7 +147,7 @@ class LinkPool:
 
         The pool connects to all of the server's instances if the server has only a few, or if `all_instances` is true.
         """
-        server, until = self._servers.get(name) or self._server(name), now + CLOSE_IDLE_AFTER_NS
+        server, until = self._servers[name], now + CLOSE_IDLE_AFTER_NS
         if now < server.used_until and not all_instances:
             server.used_until = until
             return
@@ -225,7 +226,7 @@ class LinkPool:
         """Whether the connections to all servers on the route will stay open beyond the next heartbeat, even without
         another call to `keep_open()`.
         """
-        return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._server(stage.server).used_until for stage in route)
+        return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._servers[stage.server].used_until for stage in route)
 
     def connect_and_filter_ready(self, links: list[Link], now: int) -> list[Link]:
         """Connect to the given instances, and return those that have completed the handshake.
@@ -342,9 +343,6 @@ class LinkPool:
         closed_at[link.instance.peer] = now
         while now - closed_at[oldest := next(iter(closed_at))] > 2 * FORGET_SILENT_CALLER_NS:
             del closed_at[oldest]
-
-    def _server(self, name: str) -> _Server:
-        return self._servers.get(name) or self._servers.setdefault(name, _Server())
 
     def _refill(self, subset: Subset, now: int, *, is_awaited: bool = False) -> None:
         added, removed = subset.refill(now)

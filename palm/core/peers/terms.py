@@ -83,8 +83,6 @@ class StepDownPolicy:
     decide whether to step down.
     """
 
-    __slots__ = ("due", "_checked_at", "_reachable_at")
-
     def __init__(self) -> None:
         self.due: int | None = None
         """The time at which `should_step_down()` must be called again, or None while the leader is reachable."""
@@ -117,8 +115,6 @@ class Outage:
     ignored, since they may be dead. If the unresponsive workers are in fact alive and elect a new leader, two leaders
     may distribute work for a while, but the only harm is duplicate work.
     """
-
-    __slots__ = ("registry_unreachable", "_reachable_since", "_reachable_until", "_frozen_term", "_has_follower")
 
     def __init__(self) -> None:
         self.registry_unreachable = False

@@ -7,9 +7,9 @@ measure usage, for example in time or in messages.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from heapq import heappop, heappush, heapreplace
-from itertools import filterfalse
+from itertools import count, filterfalse
 from typing import Callable, Generic, Hashable, Iterator, Sized, TypeVar
 
 from palm.core.message import Header
@@ -31,7 +31,7 @@ class FairQueue(Generic[Item]):
     """
 
     def __init__(self) -> None:
-        self._levels: dict[int, _UsageOrder[_UsageOrder[deque[Item]]]] = {}
+        self._levels: dict[int, _UsageOrder[_UsageOrder[deque[Item]]]] = defaultdict(_UsageOrder)
         """For each priority, the clients and their FIFO queues."""
         self._skipped: dict[int, int] = {}
         """For each priority level, the number of turns that have gone to higher levels since that level's last turn."""
@@ -46,9 +46,7 @@ class FairQueue(Generic[Item]):
         """Return the FIFO queue for messages with this header. The caller may add items at either end of the returned
         queue.
         """
-        clients = self._levels.get(header.effective_priority)
-        if clients is None:
-            clients = self._levels[header.effective_priority] = _UsageOrder()
+        clients = self._levels[header.effective_priority]
         return clients.get_or_add(header.job.client, _UsageOrder).get_or_add((header.job, header.stage), deque)
 
     def next_queue(self) -> deque[Item] | None:
@@ -105,7 +103,7 @@ class _UsageOrder(Generic[Member]):
         out of date, and is corrected by `next_queue`.
         """
         self._virtual_time = 0.0
-        self._entries = 0
+        self._tie_breakers = count()
 
     def __len__(self) -> int:
         return len(self._members)
@@ -150,5 +148,4 @@ class _UsageOrder(Generic[Member]):
         return member
 
     def _entry(self, key: Hashable) -> tuple[float, int, Hashable]:
-        self._entries += 1
-        return self._used[key], self._entries, key
+        return self._used[key], next(self._tie_breakers), key

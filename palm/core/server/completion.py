@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Sequence
 
 from palm.core.delivery.dedup import DedupTable
@@ -32,6 +33,7 @@ from palm.core.server.shedding import Shedder
 from palm.core.server.state import ServerState
 
 
+@dataclass(eq=False, repr=False)
 class Completion:
     """Frees the capacity that finished messages used, caches their outcomes, and forwards the outcomes.
 
@@ -39,25 +41,14 @@ class Completion:
     returns them to their sender.
     """
 
-    def __init__(
-        self,
-        state: ServerState,
-        tables: DedupTables,
-        in_flight: InFlight,
-        replies: Replies,
-        done_reporter: DoneReporter,
-        results: ResultSender,
-        shedder: Shedder,
-        rejections: Rejections,
-    ) -> None:
-        self._state = state
-        self._tables = tables
-        self._in_flight = in_flight
-        self._replies = replies
-        self._done_reporter = done_reporter
-        self._results = results
-        self._shedder = shedder
-        self._rejections = rejections
+    _state: ServerState
+    _tables: DedupTables
+    _in_flight: InFlight
+    _replies: Replies
+    _done_reporter: DoneReporter
+    _results: ResultSender
+    _shedder: Shedder
+    _rejections: Rejections
 
     def on_finished(self, event: Finished, now: int) -> list[Effect]:
         """Handle the outcomes that user code has reported for some messages of an accepted batch."""

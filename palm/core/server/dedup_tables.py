@@ -54,10 +54,8 @@ class DedupTables:
 
     def __init__(self) -> None:
         self.by_key: dict[TableKey, DedupTable] = {}
-        self.jobs_of: dict[Peer, dict[JobId, None]] = {}
-        """The jobs that have a deduplication table, by client. Clients without jobs are removed."""
-        self.keys_of: dict[JobId, list[TableKey]] = {}
-        """The keys of each job's deduplication tables."""
+        self.jobs_of: dict[Peer, dict[JobId, list[TableKey]]] = {}
+        """The keys of the tables, by client and job. Clients without jobs are removed."""
         self._large: dict[Peer, LargeResults] = {}
         """The large cached results of each client. Every client in this dict is also in `jobs_of`."""
         self.ended_jobs: dict[JobId, None] = {}
@@ -67,8 +65,7 @@ class DedupTables:
         """Create the deduplication table for the header's job and stage."""
         key, job = table_key(header), header.job
         table = self.by_key[key] = DedupTable(header)
-        self.keys_of.setdefault(job, []).append(key)
-        self.jobs_of.setdefault(job.client, {})[job] = None
+        self.jobs_of.setdefault(job.client, {}).setdefault(job, []).append(key)
         return table
 
     def limit_cache_size(self, header: Header, sequences: Sequence[int], payloads: Sequence[Payload]) -> None:
@@ -94,7 +91,7 @@ class DedupTables:
             large.total_bytes -= size
 
     def tables_of(self, job: JobId) -> Iterable[DedupTable]:
-        return [self.by_key[key] for key in self.keys_of.get(job, ())]
+        return [self.by_key[key] for key in self.jobs_of.get(job.client, {}).get(job, ())]
 
     def mark_ended(self, job: JobId) -> None:
         """Record that the job has ended. The caller must also call `forget` to delete the job's deduplication
@@ -107,11 +104,10 @@ class DedupTables:
         its client was only temporarily disconnected.
         """
         jobs = self.jobs_of.get(job.client, {})
-        jobs.pop(job, None)
+        keys = jobs.pop(job, [])
         if not jobs:
             self.jobs_of.pop(job.client, None)
             self._large.pop(job.client, None)
-        keys = self.keys_of.pop(job, [])
         for key in keys:
             del self.by_key[key]
         return keys

@@ -76,9 +76,7 @@ class DoneReporter:
         """For each of the sender's send windows, return the number of messages that have not yet been reported to the
         sender as finished. The counts are sent in a heartbeat reply. Counters that have reached zero are deleted.
         """
-        if sender not in self._by_sender:
-            return ()
-        flows = {flow: counter for flow, counter in self._by_sender.pop(sender).items() if counter.unreported}
+        flows = {flow: counter for flow, counter in self._by_sender.pop(sender, {}).items() if counter.unreported}
         if flows:
             self._by_sender[sender] = flows
         return tuple((flow, counter.unreported) for flow, counter in flows.items())

@@ -49,8 +49,7 @@ class JoinBuffers:
 
     def buffered_tables(self, job: JobId) -> list[DedupTable]:
         """Return the deduplication tables of the job's stages that have a join buffer."""
-        tables = self._tables
-        return [tables.by_key[key] for key in tables.keys_of.get(job, ()) if key in self._buffers]
+        return [table for table in self._tables.tables_of(job) if table_key(table.header) in self._buffers]
 
     def forget(self, key: TableKey) -> None:
         self._buffers.pop(key, None)

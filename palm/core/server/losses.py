@@ -4,6 +4,7 @@ resend those messages.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Iterable
 
 from palm.core.delivery.lost_messages import report_lost
@@ -16,19 +17,17 @@ from palm.core.server.dedup_tables import DedupTables
 from palm.core.server.results import ResultSender
 
 
+@dataclass(eq=False, repr=False)
 class LossReporter:
     """Builds the reports that tell clients about messages lost at a later stage. The instance's deduplication tables
     show where each result was forwarded.
     """
 
-    def __init__(
-        self, server: str, tables: DedupTables, callers: Callers, next_stages: Links, results: ResultSender
-    ) -> None:
-        self._server = server
-        self._tables = tables
-        self._callers = callers
-        self._next_stages = next_stages
-        self._results = results
+    _server: str
+    _tables: DedupTables
+    _callers: Callers
+    _next_stages: Links
+    _results: ResultSender
 
     def on_leader_replaced(self, event: InstanceUp) -> list[Effect]:
         """Report the messages that were forwarded to an unresponsive leader, which a new leader has just replaced.

@@ -51,9 +51,7 @@ class Referrals:
         heartbeat. If an instance has not received the client's messages recently, the instance is included in one last
         reply and then removed from the list.
         """
-        sent_at = self._sent_at.pop(client, None)
-        if not sent_at:
-            return ()
+        sent_at = self._sent_at.pop(client, {})
         if recent := {instance: time for instance, time in sent_at.items() if now - time < REPEAT_FOR_NS}:
             self._sent_at[client] = recent
         return tuple(sent_at)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Container, Sequence
 
 from palm.core.delivery.dedup import DedupTable
@@ -24,6 +25,7 @@ from palm.core.server.results import with_latest_sender
 from palm.core.server.state import ServerState
 
 
+@dataclass(eq=False, repr=False)
 class Rejections:
     """Decides whether this instance may send messages back without running them, and chooses the peer to send them to.
 
@@ -33,14 +35,11 @@ class Rejections:
     messages back, the client is notified instead, and resends them from the start of the route.
     """
 
-    def __init__(
-        self, state: ServerState, tables: DedupTables, in_flight: InFlight, callers: Callers, replies: Replies
-    ) -> None:
-        self._state = state
-        self._tables = tables
-        self._in_flight = in_flight
-        self._callers = callers
-        self._replies = replies
+    _state: ServerState
+    _tables: DedupTables
+    _in_flight: InFlight
+    _callers: Callers
+    _replies: Replies
 
     def applies_to(self, header: Header) -> bool:
         """Whether all new messages with this header must be rejected even if the instance has free capacity, for
@@ -49,13 +48,14 @@ class Rejections:
         # A worker ignores whether the client is connected and reading, because its leader may still be connected to the
         # client. The client's state is also ignored for at-most-once messages, because rejecting one would make the
         # client send it again.
-        client = header.job.client
         if header.target.function in self._in_flight.unable.functions and self._state.can_reject_later:
             return True
-        is_client_stalled = self._callers.has_departed(client) or self._replies.is_backlogged(client)
         return self._state.draining or (
-            self._state.accepts_from_clients and not header.at_most_once and is_client_stalled
+            self._state.accepts_from_clients and not header.at_most_once and self._is_stalled(header.job.client)
         )
+
+    def _is_stalled(self, client: Peer) -> bool:
+        return self._callers.has_departed(client) or self._replies.is_backlogged(client)
 
     def withdraw(self, functions: Container[str] | None = None) -> list[Effect]:
         """Withdraw all unstarted messages, so that they can be returned to their senders. If `functions` is given,
@@ -104,8 +104,7 @@ class Rejections:
         """Reject newly arrived messages. If the messages are rejected because their client is disconnected or not
         reading results, the rejection is sent to the client instead of to the previous stage.
         """
-        client = accepted.header.job.client
-        is_client_stalled = self._callers.has_departed(client) or self._replies.is_backlogged(client)
+        is_client_stalled = self._is_stalled(accepted.header.job.client)
         batch = accepted.batch
         if not self.can_return(accepted) or (is_client_stalled and not accepted.header.direction):
             return self.reject_to_client(accepted.table, batch, now)

@@ -36,6 +36,7 @@ class ServerState:
     peer: Peer
     server: str
     functions: tuple[str, ...]
+    """The functions that clients may call, not including the built-in ones."""
     max_in_flight: int
     join: Join
     pack: Pack | None

@@ -398,26 +398,24 @@ class Primary:
             return []
 
         record, epoch = self.record, self.replica.store.epoch
-        members = []
+        members: dict[str, StoreMember] = {}
         if record is not None and record.epoch == epoch:  # the replicas of another epoch hold a different store
-            members = [member for member in record.members if not self._is_lost(member, siblings, listed, now)]
-        names = {member.copy for member in members}
-        if self._own_member.copy not in names:
-            members.append(self._own_member)
-            names.add(self._own_member.copy)
+            members = {one.copy: one for one in record.members if not self._is_lost(one, siblings, listed, now)}
+        members.setdefault(self._own_member.copy, self._own_member)
         acknowledged = max(self._committed, self._recovery.target.version)  # in this term, or in an earlier one
         for peer, backup in self.backups.by_peer.items():
             state = backup.state
             # An unresponsive replica may have just been removed, and would be added again at once.
             if state is None or backup.is_unresponsive(now) or len(members) >= REPLICA_COUNT:
                 continue
-            if self.backups.version_of(state) >= acknowledged and state.replica_name not in names:
+            if self.backups.version_of(state) >= acknowledged and state.replica_name not in members:
                 # From now on, no write is acknowledged without it.
-                members.append(StoreMember(state.replica_name, state.durable, peer, backup.link.instance.host))
-                names.add(state.replica_name)
+                members[state.replica_name] = StoreMember(
+                    state.replica_name, state.durable, peer, backup.link.instance.host
+                )
 
         # A durable replica has a new address after a restart.
-        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, members)))
+        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, members.values())))
         # Only a successful update ends these doubts, so write even an unchanged record.
         is_in_doubt = self._unconfirmed_records or self._registry_lost_data
         if wanted == record and not is_in_doubt:
@@ -501,9 +499,7 @@ class Primary:
         pending registry update may add it to the in-sync set.
         """
         committed = self.replica.persisted.version
-        for record in (self.record, self._proposal, *self._unconfirmed_records):
-            if record is None:
-                continue
+        for record in filter(None, (self.record, self._proposal, *self._unconfirmed_records)):
             for member in record.members:
                 if member.copy == self._own_member.copy:
                     continue
