@@ -72,8 +72,7 @@ class ClientCore:
         self._journal = world.journal(self.journal_url) if journal else None  # checks the URL
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
-        check_count("window", window, MAX_WINDOW_OPTION)
-        self._window = window
+        self._window = check_count("window", window, MAX_WINDOW_OPTION)
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
         self.max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
         self._dead_letter_store = dead_letter_store
@@ -93,10 +92,6 @@ class ClientCore:
             dead_letter_store=dead_letter_store,
         )
         self.call: Callable[..., Steps[Any]] = self.caller.call
-
-    @property
-    def has_jobs(self) -> bool:
-        return bool(self._jobs)
 
     def reset_after_fork(self) -> None:
         """In a forked child process, discard the inherited connection, jobs and calls, which belong to the parent

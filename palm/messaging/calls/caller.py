@@ -313,7 +313,7 @@ class Call:
             if self._engine.host.now() < self.expires:
                 raise WaitTimeout(*answer.args)
             raise (yield from self._timeout_error(limits.timeout_s))
-        if isinstance(answer, DeadlineExpired) and answer.definite and not isinstance(answer, Overloaded):
+        if isinstance(answer, DeadlineExpired) and answer.definite:
             raise (yield from self._with_reason(answer))
         raise answer
 

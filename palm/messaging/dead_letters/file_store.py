@@ -12,11 +12,11 @@ import os
 import sqlite3
 import time
 from collections import deque
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock, Thread
-from typing import Any, Callable, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from palm.core.route import RouteText
 from palm.errors import BadRequest
@@ -226,18 +226,15 @@ class DeadLetterStore:
         _WRITER.wait()
         if self._is_empty:
             return 0
-        try:
-            with closing(self._open()) as connection:
-                with connection:
-                    rows = [(letter_id, self._namespace) for letter_id in ids]
-                    count = connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
-                if count:
-                    # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
-                    with suppress(sqlite3.OperationalError):
-                        connection.execute("VACUUM")
-                return count
-        except sqlite3.Error as error:
-            raise self._unreadable_error(error) from error
+        with self._connection() as connection:
+            with connection:
+                rows = [(letter_id, self._namespace) for letter_id in ids]
+                count = connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
+            if count:
+                # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
+                with suppress(sqlite3.OperationalError):
+                    connection.execute("VACUUM")
+            return count
 
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         """Load the namespace's dead letters, or only the one whose id is `letter_id`."""
@@ -245,16 +242,13 @@ class DeadLetterStore:
         _WRITER.wait()
         if self._is_empty:
             return []
-        try:
-            with closing(self._open()) as connection:
-                headers = "headers" if _has_headers(connection) else "NULL"
-                rows = connection.execute(
-                    f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
-                    f"{headers} FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
-                    (self._namespace, letter_id),
-                ).fetchall()
-        except sqlite3.Error as error:
-            raise self._unreadable_error(error) from error
+        with self._connection() as connection:
+            headers = "headers" if _has_headers(connection) else "NULL"
+            rows = connection.execute(
+                f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
+                f"{headers} FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
+                (self._namespace, letter_id),
+            ).fetchall()
         return list(map(stored_letter, rows))
 
     @property
@@ -271,8 +265,16 @@ class DeadLetterStore:
             os.chmod(self.path, 0o600)  # payloads may be confidential
         return connection
 
-    def _unreadable_error(self, error: sqlite3.Error) -> BadRequest:
-        return BadRequest(f"{self.path} cannot be read as a store of dead letters: {error} (choose another with --dlq)")
+    @contextmanager
+    def _connection(self) -> Iterator[sqlite3.Connection]:
+        """Open the file for a `with` block, and raise any database error as BadRequest."""
+        try:
+            with closing(self._open()) as connection:
+                yield connection
+        except sqlite3.Error as error:
+            raise BadRequest(
+                f"{self.path} cannot be read as a store of dead letters: {error} (choose another with --dlq)"
+            ) from error
 
 
 def needs_headers(rows: Sequence[LetterRow]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from typing import Any, AsyncIterable, AsyncIterator, Callable, Self, cast
 
@@ -160,13 +161,11 @@ class AsyncFeed:
             error = loop_stopped_error()  # ignored if the job has ended, and has cancelled this task itself
         except BaseException as source_error:  # any exception from the source is re-raised to the user
             error = source_error
-        try:
+        with suppress(ClientClosed):  # the job has already stopped
             self._world.submit(lambda: self._finish(error))
             close = getattr(source, "aclose", None)
             if close is not None:
                 await close()
-        except ClientClosed:
-            pass  # the job has already stopped
 
     def _finish(self, error: BaseException | None) -> None:
         self._offer_buffered()

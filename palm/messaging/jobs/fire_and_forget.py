@@ -60,10 +60,8 @@ def _register_hooks() -> None:
     os.register_at_fork(after_in_child=_reset_after_fork)
     import concurrent.futures.thread  # noqa: F401  # its exit hook must run after ours, as sources may use it
 
-    try:
+    with suppress(RuntimeError):  # the interpreter is already shutting down
         threading._register_atexit(_close_all_at_exit)  # type: ignore[attr-defined]  # as concurrent.futures does
-    except RuntimeError:
-        pass  # the interpreter is already shutting down
 
 
 def _reset_after_fork() -> None:
@@ -75,7 +73,7 @@ def _close_all_at_exit() -> None:
     is_interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt
     log = logging.getLogger("palm.client")
     for core in list(_cores):
-        if not (core.is_connected or core.has_jobs):
+        if not (core.is_connected or core.jobs):
             continue
         stopped: list[JobRunner] = []
         warning_timer = threading.Timer(

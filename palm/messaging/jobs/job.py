@@ -59,7 +59,7 @@ class Job(Generic[Result]):
 
         Each has the attributes `sequence`, `payload`, `route` and `evidence`. `palm dlq ls` also lists older ones.
         """
-        return self._runner.dead_letters
+        return list(self._runner.dead_letters.latest)
 
     def cancel(self) -> None:
         """Cancel the job and notify its servers. Messages in flight fail with `JobCancelled`."""

@@ -58,7 +58,7 @@ class ResultWait:
             if job.is_abandoned:
                 return None
             if has_ended:
-                yield from self._finish(wake)
+                yield from self._finish(wake, engine)
                 return None
             yield from self._pause(wake, engine, stopwatch.seconds(), self.timeout)
 
@@ -108,7 +108,7 @@ class ResultWait:
         """Wait once, for up to `max_s`, unless the time is up. Warn about missing servers once per job instead."""
         job, remaining_s = self.job, self._time_left(engine, waited_s, timeout_s)
         if remaining_s <= 0:
-            raise (yield from self._timeout_error(wake, waited_s + remaining_s))  # report the limit itself
+            raise (yield from self._timeout_error(wake, engine, waited_s + remaining_s))  # report the limit itself
         if waited_s >= WAIT_WARNING_S and not (self._has_warned or job.is_ready) and job.number is not None:
             self._has_warned = True
             yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
@@ -133,11 +133,10 @@ class ResultWait:
             return POLL_INTERVAL_S
         return STALL_TIMEOUT_S - min(waited_s, (engine.host.now() - progress_at) / 1e9)
 
-    def _timeout_error(self, wake: Wake, waited_s: float) -> Steps[PalmError]:
+    def _timeout_error(self, wake: Wake, engine: ClientEngine, waited_s: float) -> Steps[PalmError]:
         core, job, number = self._core, self.job, self.job.number
-        engine = job.engine
         waited_s = round(waited_s, 1)
-        if number is None or engine is None:
+        if number is None:
             return WaitTimeout(f"no result within {waited_s:g} s: the client's I/O thread is not responding")
         missing = yield from core.missing_servers.find_missing(wake, engine, number, waited_s)
         if missing and not job.is_ready:
@@ -146,14 +145,13 @@ class ResultWait:
         description = yield from core.call_on_io_thread(wake, job.describe)
         return WaitTimeout(f"no result within {waited_s:g} s: {description}")
 
-    def _finish(self, wake: Wake) -> Steps[None]:
+    def _finish(self, wake: Wake, engine: ClientEngine) -> Steps[None]:
         """Close the job after the caller has consumed the last outcome, and check that the job's message counts are
         consistent with each other.
         """
         core, job, number = self._core, self.job, self.job.number
-        engine = job.engine
         job.report_consumed()
-        if job.is_closed or number is None or engine is None:
+        if job.is_closed or number is None:
             return
         core.remove_job(job)
         if not core.is_closed:

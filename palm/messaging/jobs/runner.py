@@ -12,7 +12,7 @@ from palm.core.ledger import Ledger
 from palm.core.message import Early
 from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError
-from palm.messaging.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.messaging.dead_letters.file_store import DeadLetterStore
 from palm.messaging.jobs.consumer import Consumer
 from palm.messaging.jobs.failure_log import FailureLog, log_job_error
 from palm.messaging.jobs.job_counts import JobCounts
@@ -130,7 +130,7 @@ class JobRunner:
         self.buffer = ResultBuffer(self.route, ordered=ordered, report_interval=max(1, spec.window >> 2))
         self.decoder = None if returns is None else ResultDecoder(returns)
         self.counts = JobCounts()
-        self._dead_letters = JobDeadLetters(route_text, dead_letter_store)
+        self.dead_letters = JobDeadLetters(route_text, dead_letter_store)
         self._consumer = Consumer()
         self._is_reading = False
         self.is_abandoned = False
@@ -347,7 +347,7 @@ class JobRunner:
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
         if statuses is not None and not self.is_part_of_named_job:
-            self._dead_letters.collect(outcomes, self.engine, self.number, self.spec.metadata)
+            self.dead_letters.collect(outcomes, self.engine, self.number, self.spec.metadata)
         if self._failure_log is not None:
             self._discard_chunk((sequences, payloads, statuses))
             return
@@ -410,11 +410,6 @@ class JobRunner:
         """The number of results that the route's reductions have produced. See `Job.emitted`."""
         self.counts.refresh(self.engine, self.number)
         return self.counts.emitted
-
-    @property
-    def dead_letters(self) -> list[DeadLetter]:
-        """The job's most recent dead letters. See `Job.dead_letters`."""
-        return list(self._dead_letters.latest)
 
     def cancel(self) -> None:
         """Cancel the job and notify its servers. See `Job.cancel`."""
