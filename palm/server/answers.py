@@ -13,6 +13,7 @@ from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused, wi
 from palm.messaging.steps import Steps, Wake
 from palm.messaging.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.scope import complete
 from palm.server import nested
 from palm.wire.worker import encode_answer, encode_refusal
 from palm.wire.worker_messages import FunctionRequest, RequestKind, RequestResult
@@ -58,12 +59,7 @@ def execute_blocking(store: Store, request: FunctionRequest) -> RequestResult:
     async def perform(steps: Callable[[Wake], Steps[object]]) -> object:
         return store._run_steps(steps)
 
-    try:
-        _execute(AsyncStore(store._operations, perform), request).send(None)
-    except StopIteration as done:
-        result: RequestResult = done.value
-        return result
-    raise AssertionError("the coroutine suspended, which must not happen because it uses a blocking store")
+    return complete(_execute, AsyncStore(store._operations, perform), request)  # a blocking store never suspends
 
 
 async def _execute(store: AsyncStore, request: FunctionRequest) -> RequestResult:

@@ -98,16 +98,11 @@ def blocking_client(server: object, method: str, remedy: str = "") -> Client:
     Raises BadRequest if that would stall the event loop of an `async def` function. A thread that the function started
     with `asyncio.to_thread` works on the same message, but does not run the loop and is therefore allowed to block.
     """
-    if _current_coroutine() is not None:
+    work = CURRENT.get()
+    if work is not None and work.awaits and asyncio._get_running_loop() is not None:
         remedy = remedy or f"`self.a{method}`"
         raise BadRequest(f"self.{method} would block the event loop in an async function: use {remedy}")
     return nested(server).client
-
-
-def _current_coroutine() -> Work | None:
-    """Return the current message if this code runs on the event loop of an `async def` function."""
-    work = CURRENT.get()
-    return work if work is not None and work.awaits and asyncio._get_running_loop() is not None else None
 
 
 def async_client(server: object) -> AsyncClient:
