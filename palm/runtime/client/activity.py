@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from itertools import zip_longest
 from typing import Iterable, NamedTuple
 
 from palm.core.message import FunctionCounts
@@ -122,10 +123,7 @@ def _function_counts(status: InstanceStatus) -> tuple[FunctionCounts, ...]:
 def _rate(server: str, current: FunctionCounts, previous: FunctionCounts, elapsed_s: float) -> FunctionRate:
     if not elapsed_s:
         return FunctionRate(server, current.name, current.in_flight, None, None, None, None, None)
-    previous_buckets = [*previous.by_length, *[0] * len(current.by_length)]
-    buckets = [
-        count - previous_count for count, previous_count in zip(current.by_length, previous_buckets, strict=False)
-    ]
+    buckets = [count - before for count, before in zip_longest(current.by_length, previous.by_length, fillvalue=0)]
     timed, ran_us = sum(buckets), current.ran_us - previous.ran_us
     return FunctionRate(
         server,

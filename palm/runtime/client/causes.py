@@ -68,7 +68,6 @@ class Causes:
         self._instances: dict[str, list[InstanceStatus]] = {}
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
-        self._broken = {server: [one for one in own if one.is_broken] for server, own in self._instances.items()}
         self._nested = dict(sorted(nested, key=lambda pair: pair[1].still_s))
         """For each server, the outgoing call that has been stalled longest. An outgoing call is one that the server's
         functions have made to another server.
@@ -92,7 +91,7 @@ class Causes:
         return next((cause for cause in causes if cause.text), Cause())
 
     def _stall_at(self, stage: Stage, callers: tuple[str, ...]) -> Cause:
-        broken = [one for one in self._broken[stage.server] if not one.can_run(stage.function)]
+        broken = [one for one in self._instances[stage.server] if not one.can_run(stage.function)]
         if len(broken) == len(self._instances[stage.server]):
             return _describe_broken(broken[0])
         nested = self._nested.get(stage.server)

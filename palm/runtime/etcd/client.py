@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from palm.core.bounded import put_bounded
 from palm.errors import Compacted, LeaseLost
@@ -89,10 +90,8 @@ class EtcdClient:
         if at is not None:
             return await self._read_pages(first, end, at)
         for _ in range(MAX_LISTINGS - 1):
-            try:
+            with suppress(Compacted):
                 return await self._read_pages(first, end)
-            except Compacted:
-                continue
         return await self._read_pages(first, end)
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:

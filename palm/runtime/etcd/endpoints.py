@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 from palm.errors import RegistryUnavailable
 from palm.ports.host import Timer
@@ -26,20 +27,18 @@ the host name again immediately. On an existing connection, gRPC may wait 20 s b
 """
 
 
+@dataclass(eq=False, slots=True)
 class Endpoint:
     """A connection to one etcd member, and the information used to judge whether the connection still works."""
 
-    __slots__ = ("connection", "responded_at", "name", "opened_at", "probe_timer", "watches")
-
-    def __init__(self, name: str, connection: Connection, now: int) -> None:
-        self.name = name
-        self.connection = connection
-        self.opened_at = now
-        self.responded_at: int | None = None
-        """The time of the last response on this connection; None if it has never worked."""
-        self.watches = 0
-        self.probe_timer: Timer | None = None
-        """The timer for the next liveness check."""
+    name: str
+    connection: Connection
+    opened_at: int
+    responded_at: int | None = None
+    """The time of the last response on this connection; None if it has never worked."""
+    watches: int = 0
+    probe_timer: Timer | None = None
+    """The timer for the next liveness check."""
 
     def is_silent_since(self, moment: int) -> bool:
         return self.responded_at is None or self.responded_at <= moment

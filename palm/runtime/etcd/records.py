@@ -110,9 +110,9 @@ def _compare(guard: Compare) -> wire.Compare:
         if not isinstance(guard.value, bytes):
             raise TypeError(f"a Compare of a key's value needs bytes to compare with, not {guard.value!r}")
         message.value = guard.value
-        return message
-    field = f"{guard.target}_revision" if guard.target in ("create", "mod") else guard.target
-    setattr(message, field, int64(guard.value, f"the operand of a {guard.target} comparison"))
+    else:
+        field = f"{guard.target}_revision" if guard.target in ("create", "mod") else guard.target
+        setattr(message, field, int64(guard.value, f"the operand of a {guard.target} comparison"))
     return message
 
 

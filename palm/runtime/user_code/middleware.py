@@ -23,7 +23,7 @@ from palm.core.message import Split, Status
 from palm.errors import BadRequest, Forbidden
 from palm.runtime.user_code.declarations.decorated import runs_a_loop
 from palm.runtime.user_code.declarations.introspection import functions_behind, marked_methods
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.options import is_async_def, options_of
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.runtime.user_code.results.routing import RefusedResult, ResultCollector, ResultRouter
 from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
@@ -139,7 +139,7 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
     methods = {middleware_name: getattr(server, middleware_name) for middleware_name in middleware_names(server)}
     if not methods and not TRACING:
         return function
-    awaits = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    awaits = is_async_def(function)
     for middleware_name, method in methods.items():
         subject = f"middleware {middleware_name!r} of class {type(server).__name__}"
         try:

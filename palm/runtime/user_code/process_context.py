@@ -6,6 +6,7 @@ creates the client, and stores it in the `ProcessContext`.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Awaitable, Callable, NamedTuple, Protocol, TypeVar
 
 from palm.core.store_data.protocol import Reply, Request
@@ -146,10 +147,8 @@ def bind(server: object, context: ProcessContext) -> None:
             f"{type(server).__name__} used its store before it was served: "
             "move the code that uses the store from __init__ to on_term"
         )
-    try:
+    with suppress(AttributeError):  # the class uses __slots__
         object.__setattr__(server, _ATTRIBUTE, context)
-    except AttributeError:
-        pass  # the class uses __slots__
 
 
 def is_served(server: object) -> bool:

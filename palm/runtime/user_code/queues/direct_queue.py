@@ -55,13 +55,12 @@ class DirectQueue:
 class DirectCall(Invocation):
     """One batch of messages that a `DirectQueue` has passed to the executor."""
 
-    __slots__ = ("queue", "_runner", "work", "cancel", "_reported", "_withdrawn")
+    __slots__ = ("queue", "work", "cancel", "_reported", "_withdrawn")
 
     def __init__(self, queue: DirectQueue, effect: Invoke) -> None:
         outcomes = queue.context.outcomes
         super().__init__(effect, outcomes)
         self.queue = queue
-        self._runner = queue.runner
         self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
         """The `Work` object that all messages of the batch share if the function is synchronous. `Work.index` is the
         position of the last message that has started.
@@ -100,6 +99,6 @@ class DirectCall(Invocation):
     async def run_async(self, index: int) -> Any:
         now = self.work.now
         began = now()
-        outcome = await self._runner.run_one_async(self, index, 1)
+        outcome = await self.queue.runner.run_one_async(self, index, 1)
         self.queue.context.reporter.stats_of[self.queue.name].run_time_ns += now() - began
         return outcome

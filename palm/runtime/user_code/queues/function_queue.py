@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -32,28 +33,26 @@ us, so starting thousands at once would stall the event loop.
 """
 
 
+@dataclass(eq=False, slots=True)
 class _Call:
     """One call of the function."""
 
-    __slots__ = ("items", "timer", "has_started", "is_reported", "is_overdue", "timeouts", "run_time_ns")
-
-    def __init__(self, items: list[RunningMessage]) -> None:
-        self.items = items
-        self.timer: Timer | None = None
-        self.has_started = False
-        """Whether the call has started. To avoid a race with cancellation, the thread that runs the function sets this
-        flag before it checks whether the messages were cancelled.
-        """
-        self.is_reported = False
-        """Whether an outcome has already been reported for the call's messages. Once an outcome has been reported, the
-        function's return value is ignored.
-        """
-        self.is_overdue = False
-        """Whether the call's timeout was reported while the function was still running."""
-        self.timeouts: Sequence[Failure] = ()
-        """The failure to report for each message of the call. Set when the call exceeds its timeout."""
-        self.run_time_ns = 0
-        """How long the function ran (ns)."""
+    items: list[RunningMessage]
+    timer: Timer | None = None
+    has_started: bool = False
+    """Whether the call has started. To avoid a race with cancellation, the thread that runs the function sets this
+    flag before it checks whether the messages were cancelled.
+    """
+    is_reported: bool = False
+    """Whether an outcome has already been reported for the call's messages. Once an outcome has been reported, the
+    function's return value is ignored.
+    """
+    is_overdue: bool = False
+    """Whether the call's timeout was reported while the function was still running."""
+    timeouts: Sequence[Failure] = ()
+    """The failure to report for each message of the call. Set when the call exceeds its timeout."""
+    run_time_ns: int = 0
+    """How long the function ran (ns)."""
 
 
 class FunctionQueue:

@@ -89,7 +89,7 @@ class Reporter:
         sequences = invocation.effect.batch.sequences[first : first + len(outcomes)]
         if invocation.requested:
             outcomes = list(map(invocation.outcome_after_request, range(first, first + len(outcomes)), outcomes))
-        self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes), len(outcomes)))
+        self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes)))
 
     def finish_soon(self, invocation: Invocation, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
         """Buffer outcomes and report them shortly in one batch, because thousands of messages often finish at once."""
@@ -113,7 +113,7 @@ class Reporter:
         for failure in merge_failures:
             stats.record_merge_failure(failure, self._host.now())
         event = Finished(invocation.effect.invoke_id, sequences, payloads, statuses)
-        self._post(self._record(invocation, event, len(sequences)))
+        self._post(self._record(invocation, event))
 
     def record_serial_time(self, name: str, began: int) -> None:
         """Increase a function's total run time by the time that has passed since the executor last returned results.
@@ -140,17 +140,17 @@ class Reporter:
             if isinstance(invocation, LabelledInvocation):
                 for index, outcome in zip(indices, outcomes, strict=True):
                     event = finished(effect, [effect.batch.sequences[index]], [outcome])
-                    events.append(self._record(invocation, event, 1, invocation.labels[index]))
+                    events.append(self._record(invocation, event, invocation.labels[index]))
                 continue
             event = finished(effect, select_items(effect.batch.sequences, indices), outcomes)
-            events.append(self._record(invocation, event, len(outcomes)))
+            events.append(self._record(invocation, event))
         if events:
             self._post(*events)
 
-    def _record(self, invocation: Invocation, event: Finished, count: int, label: str = "") -> Finished:
+    def _record(self, invocation: Invocation, event: Finished, label: str = "") -> Finished:
         effect = invocation.effect
         header = effect.batch.header
-        invocation.unfinished -= count
+        invocation.unfinished -= len(event.sequences)
         if invocation.unfinished == 0:
             invocations = self.open[header.job]
             del invocations[invocation]
@@ -176,10 +176,10 @@ def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> F
         if type(outcome) is Lost:
             payloads.append(outcome.evidence)
             statuses.append(outcome.status)
-            continue
-        status = _STATUS_OF.get(type(outcome))
-        payloads.append(b"" if status is None else outcome)
-        statuses.append(outcome if status is None else status)
+        else:
+            status = _STATUS_OF.get(type(outcome))
+            payloads.append(b"" if status is None else outcome)
+            statuses.append(outcome if status is None else status)
     return Finished(effect.invoke_id, sequences, payloads, statuses)
 
 
