@@ -39,6 +39,8 @@ class Copies:
         self._copies: dict[int, Any] = {}
 
     def replace_in(self, contents: Contents) -> Contents:
+        if not any(map(_may_need_copy, set(map(type, contents)))):  # as for nearly all parts
+            return contents
         replaced = tuple(map(self._own, contents))
         return contents if all(map(is_, replaced, contents)) else replaced
 
@@ -79,6 +81,12 @@ class Copies:
 def is_copied(value: object) -> bool:
     """Whether each process needs a copy of a value."""
     return type(value) in _COPIED or type(value).__module__ == "cimpl" or _is_small_array(value)
+
+
+@lru_cache(maxsize=4096)
+def _may_need_copy(kind: type) -> bool:
+    is_wrapper = kind in (*_BOUND_METHODS, staticmethod, classmethod)
+    return is_wrapper or kind in _COPIED or kind.__module__ == "cimpl" or kind.__name__ == "ndarray"
 
 
 class _KafkaClient:

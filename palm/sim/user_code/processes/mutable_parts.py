@@ -7,13 +7,15 @@ import gc
 import sys
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import lru_cache, partial
+from itertools import chain
 from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 from palm.sim.user_code.patching.references import ModuleScan
 from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
@@ -26,11 +28,36 @@ _OPAQUE_CLASSES = (type, ModuleType, threading.Thread, _thread._local)
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
 
 
-class Part(NamedTuple):
-    """A container, variable or namespace whose contents can be read as a flat tuple and written back."""
+@dataclass(frozen=True, eq=False, slots=True)
+class Part:
+    """A container, variable or namespace whose contents can be read as a flat tuple and written back.
+
+    Attributes:
+        owner: The object that has the part.
+        views: Collections that always show the present contents. Without any, the garbage collector must see them.
+    """
 
     read: Callable[[], Contents]
     write: Callable[[Contents], None]
+    owner: object = None
+    views: tuple[Collection[Any], ...] = ()
+
+
+class Snapshot:
+    """The contents of many parts. Comparing them all at once is several times as fast as reading each."""
+
+    def __init__(self, parts: list[Part]) -> None:
+        self._views = [view for part in parts for view in part.views]
+        self._owners = list({id(part.owner): part.owner for part in parts if not part.views}.values())
+        self._sizes, self._items = list(map(len, self._views)), list(chain(*self._views))
+        self._referents = tuple(gc.get_referents(*self._owners))
+
+    def is_current(self) -> bool:
+        return (
+            list(map(len, self._views)) == self._sizes
+            and all(map(is_, chain.from_iterable(self._views), self._items))
+            and is_same(tuple(gc.get_referents(*self._owners)), self._referents)
+        )
 
 
 def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
@@ -63,7 +90,7 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
             if name not in before or before[name] is not value:
                 setattr(holder, name, value)
 
-    return Part(read, write)
+    return Part(read, write, holder, (vars(holder).keys(), vars(holder).values()))
 
 
 def is_same(contents: Contents, other: Contents) -> bool:
@@ -116,16 +143,19 @@ def _own_parts(value: Any) -> Iterator[Part]:
     kind = type(value)
     if issubclass(kind, dict):
         mapping = OrderedDict if issubclass(kind, OrderedDict) else dict
-        yield Part(partial(_read_dict, mapping, value), partial(_write_dict, mapping, value))
+        views = mapping.keys(value), mapping.values(value)
+        yield Part(partial(_read_dict, mapping, value), partial(_write_dict, mapping, value), value, views)
     for base, add in ((list, list.extend), (set, set.update), (deque, deque.extend), (bytearray, bytearray.extend)):
         if issubclass(kind, base):
-            yield Part(partial(_read_items, base, value), partial(_write_items, base, add, value))
+            # A subclass may have its own `__iter__`, but the garbage collector cannot see bytes.
+            own = (value,) if kind is base or base is bytearray else ()
+            yield Part(partial(_read_items, base, value), partial(_write_items, base, add, value), value, own)
     slots = [vars(CellType)["cell_contents"]] if kind is CellType else []
     for names in map(vars, kind.__mro__):
         if "__slots__" in names:
             slots += [slot for slot in names.values() if type(slot) is MemberDescriptorType]
     for slot in slots:
-        yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot))
+        yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot), value)
 
 
 # The methods of the base class are called, because a subclass such as a cache may do more than store items.

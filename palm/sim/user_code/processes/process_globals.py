@@ -12,7 +12,7 @@ import sys
 from abc import ABCMeta
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import compress
+from itertools import compress, count
 from operator import is_not
 from random import Random
 from types import ModuleType
@@ -23,6 +23,7 @@ from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache,
 from palm.sim.user_code.processes.mutable_parts import (
     Contents,
     Part,
+    Snapshot,
     is_opaque,
     is_same,
     library_globals,
@@ -32,8 +33,8 @@ from palm.sim.user_code.processes.mutable_parts import (
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000
-"""The size above which a library's object stays shared. Each part adds about a microsecond to every switch, and a boto3
-client has tens of thousands.
+"""The size above which a library's object stays shared. Each part slows every switch down, and a boto3 client has
+tens of thousands.
 """
 
 
@@ -54,6 +55,10 @@ class ProcessGlobals:
         self._current: object = None
         self._initial: list[tuple[Part, Contents]] = []
         """The contents that `reset` restores."""
+        self._active: set[int] = set()
+        """The indexes of the parts that each switch reads, because their owners have changed before."""
+        self._idle: Snapshot | None = None
+        """The other parts, which are nearly all."""
         self._seen: dict[int, object] = {}
         self._shared: set[int] = set()
         self._engines: list[Any] = []
@@ -80,6 +85,7 @@ class ProcessGlobals:
         values = [value for part in private for value in part.read()]
         private += self._search([*values, *objects, *self._engines[known_engines:]])
         self.parts += private
+        self._idle = None
         self._saved[None] += [part.read() for part in private]
         self._initial += [(part, part.read()) for part in (*resettable, *private)]
         self._caches += [value for part in resettable for value in part.read() if is_cache(value)]
@@ -103,9 +109,10 @@ class ProcessGlobals:
         before, after = self._save(), self._saved[process]
         if len(after) < len(self.parts):
             after += map(Copies(self._shared).replace_in, self._saved[None][len(after) :])
-        for part, contents in compress(zip(self.parts, after, strict=True), map(is_not, before, after)):
+        for index in compress(count(), map(is_not, before, after)):
+            self._active.add(index)
             with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
-                part.write(contents)
+                self.parts[index].write(after[index])
         self._current = process
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
@@ -155,11 +162,15 @@ class ProcessGlobals:
 
     def _save(self) -> list[Contents]:
         saved = self._saved[self._current]
-        for index, part in enumerate(self.parts):
-            contents, old = part.read(), saved[index]
-            # This is `is_same` without the cost of a call, because it runs for every part at every switch.
-            if contents is not old and (len(contents) != len(old) or any(map(is_not, contents, old))):
+        is_quiet = self._idle is not None and self._idle.is_current()
+        for index in self._active if is_quiet else range(len(self.parts)):
+            if not is_same(contents := self.parts[index].read(), saved[index]):
                 saved[index] = contents
+                self._active.add(index)
+        if not is_quiet:
+            owners = {id(self.parts[index].owner) for index in self._active}
+            self._active = {index for index, part in enumerate(self.parts) if id(part.owner) in owners}
+            self._idle = Snapshot([part for part in self.parts if id(part.owner) not in owners])
         return saved
 
     def _share(self, values: list[Any]) -> list[Part]:
