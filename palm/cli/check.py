@@ -69,8 +69,8 @@ def run(args: argparse.Namespace) -> int:
 def _check(args: argparse.Namespace) -> int:
     if find_spec("hypothesis") is None:
         raise BadRequest("this command needs Hypothesis: install PALM with its extra `testing`")
+    from palm.cli import check_report
     from palm.cli.check_loading import load_subject
-    from palm.cli.check_report import Presentation
     from palm.testing.checker.checker import Checker
     from palm.testing.checker.guard import Guard
     from palm.testing.checker.trials import Trials
@@ -113,20 +113,20 @@ def _check(args: argparse.Namespace) -> int:
 
     for refusal in refused_at_import:
         print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")
-    presentation = Presentation(report, accepted_ids, args, folder)
+    presentation = check_report.Presentation(report, accepted_ids, args, folder)
     if args.json:
         print(json.dumps(presentation.as_json()))
     else:
         print_text(presentation.as_text(shows_steps=plan is not None))
     sys.stdout.flush()
     sys.stdout = terminal  # the server's threads and exit handlers must not add to the report
-    with guard.lifted():
-        if args.html:
-            presentation.write_pages(folder / args.html)
-        if args.write_test:
-            presentation.write_tests(folder / args.write_test)
-        if args.junit:
-            presentation.write_junit(folder / args.junit, subject.name)
+    guard.own_files.add(check_report.__file__)
+    if args.html:
+        presentation.write_pages(folder / args.html)
+    if args.write_test:
+        presentation.write_tests(folder / args.write_test)
+    if args.junit:
+        presentation.write_junit(folder / args.junit, subject.name)
     if report.errors or (args.strict and presentation.questions):
         return FAILED
     if not report.checked:

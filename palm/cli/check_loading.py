@@ -45,10 +45,10 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
                 setup(sim)
             finally:
                 SetupConnections().close()
-        guard.reset_files()
+        guard.files.reset()
     tasks = django_project.task_server(module) if module else None
     server, name, functions = tasks or _load_server(program, file, guard)
-    guard.keep_files()
+    guard.files.keep()
     if tasks or django_project.has_tasks() or django_project.has_database():
         refused_at_import = list(guard.refusals)
         setup = django_project.with_database_and_workers(setup, guard, is_server=tasks is None)

@@ -15,8 +15,6 @@ from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
 from palm.payloads.codecs import BadPayload, describe_hint, json_codec_of
-from palm.runtime.user_code.declarations.options import options_of
-from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.testing.checker.calls import REFERENCE, Call, Path, leaves
 from palm.testing.checker.constraints import alternatives, find_simplest
 from palm.testing.checker.subject import Subject
@@ -25,8 +23,6 @@ MAX_VARIED = 3
 """How many parts of a payload are varied. Each costs a run for every state in which the function is tried."""
 MIN_SIMILARITY = 0.7
 
-_SCALARS = {int: 1, float: 1.0, str: "a", bool: True, Any: "a"}
-_DICTS = {"a": "a"}, {"a": 1}, [{"a": "a"}]
 _TEXTS = {"email": "a@example.com", "url": "https://example.com/1"}
 """The strings for parameters whose names contain these words, because servers validate them."""
 _NUMBER_WORDS = {"id", "pk", "amount", "count", "quantity", "n"}
@@ -44,43 +40,39 @@ class Known(NamedTuple):
 
 def generate(subject: Subject, function: str) -> Call:
     """Return the simplest call of a function, which leaves out defaults. Raises BadRequest for unsupported hints."""
-    signature = subject.signatures[function]
-    if options_of(signature.receiver).rpc:
-        parameters = parameters_of(signature.receiver, function)
+    if parameters := subject.parameters.get(function):
         call = Call.of(function, {name: _simplest(parameters.hints[name], name) for name in parameters.required})
     else:
-        hint = signature.payload.type
+        hint = subject.signatures[function].payload.type
         call = Call.of(function, "a" if hint in (None, bytes) else _simplest(hint, ""))
     return with_plausible_texts(subject, call)
 
 
 def with_plausible_texts(subject: Subject, call: Call) -> Call:
-    """Replace the generated strings of parameters such as `email` with ones that a server would accept."""
+    """Replace the generated strings with "a", or with a valid address for a parameter such as `email`."""
     for path, leaf in leaves(call.payload):
-        for word in _TEXTS.keys() & name_of(path, "").split("_")[-1:] if leaf == "a" else ():
-            if is_valid(subject, changed := call.replaced(path, _TEXTS[word])):
+        if leaf in ("a", "0"):  # the second is the simplest string of Hypothesis
+            text = _TEXTS.get(name_of(path, "").rpartition("_")[2], "a")
+            if is_valid(subject, changed := call.replaced(path, text)):
                 call = changed
     return call
 
 
 def blank_call(subject: Subject, function: str) -> Call:
     """Return a call with `...` for each argument."""
-    receiver = subject.signatures[function].receiver
-    if not options_of(receiver).rpc:
-        return Call.of(function, "...")
-    return Call.of(function, dict.fromkeys(parameters_of(receiver, function).required, "..."))
+    parameters = subject.parameters.get(function)
+    return Call.of(function, dict.fromkeys(parameters.required, "...") if parameters else "...")
 
 
 def is_valid(subject: Subject, call: Call) -> bool:
     """Whether a call satisfies the function's type hints. One that refers to a result is assumed to."""
-    signature = subject.signatures[call.function]
     if REFERENCE in call.text:
         return True
     try:
-        if options_of(signature.receiver).rpc:
-            parameters_of(signature.receiver, call.function).decode(call.text.encode())
+        if parameters := subject.parameters.get(call.function):
+            parameters.decode(call.text.encode())
         elif subject.takes_json(call.function):
-            json_codec_of(signature.payload.type).decode(call.text.encode())
+            json_codec_of(subject.signatures[call.function].payload.type).decode(call.text.encode())
     except BadPayload:
         return False
     except Exception:  # a validator that needs the simulation, which the run will show
@@ -92,31 +84,18 @@ def _simplest(hint: Any, name: str) -> Any:
     """Return the JSON of the simplest value of a type that contains nothing empty, zero or negative."""
     if hint is Any and name.rpartition("_")[2] in _NUMBER_WORDS:
         return 1
-    if isinstance(hint, type | type(Any)) and hint in _SCALARS:
-        return _SCALARS[hint]
     try:
         codec = json_codec_of(hint)
-        for value in _plain_values(hint):
+        for value in (1.0,) if hint is float else ("a", 1, *alternatives(hint)):
             with suppress(BadPayload):
                 codec.decode(json.dumps(value).encode())
                 return value
         from hypothesis import strategies  # slow, and rarely needed
 
         values = strategies.from_type(hint).map(lambda value: json.loads(codec.encode(value)))
-        call = Call.of("", find_simplest(values, _is_filled))
+        return find_simplest(values, _is_filled)
     except Exception as error:  # Hypothesis runs the user's validators and constructors
         raise BadRequest(f"no {describe_hint(hint)} can be generated") from error
-    for path, leaf in leaves(call.payload):
-        if leaf == "0":  # the simplest string should equal that of a plain `str`
-            with suppress(BadPayload):
-                codec.decode(call.replaced(path, "a").text.encode())
-                call = call.replaced(path, "a")
-    return call.payload
-
-
-def _plain_values(hint: Any) -> Iterator[Any]:
-    yield from ("a", 1, *(_DICTS if "dict" in repr(hint) else ()))  # most aliases, constraints and unions accept one
-    yield from alternatives(hint)
 
 
 def _is_filled(value: Any) -> bool:

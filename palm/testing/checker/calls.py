@@ -7,6 +7,8 @@ import json
 import pickletools
 import re
 from collections.abc import Iterator, Sequence
+from functools import reduce
+from operator import getitem
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
@@ -39,10 +41,8 @@ class Call(NamedTuple):
     def replaced(self, path: Path, value: Any) -> Call:
         """Return this call with one part of its payload replaced."""
         root = [self.payload]
-        parent: Any = root
         *steps, last = (0, *path)
-        for step in steps:
-            parent = parent[step]
+        parent: Any = reduce(getitem, steps, root)
         parent[last] = value
         return Call.of(self.function, root[0])
 
@@ -51,13 +51,10 @@ class Call(NamedTuple):
         call = self
         for path, leaf in leaves(self.payload):
             if isinstance(leaf, dict):
-                value: Any = results
                 try:
-                    for step in leaf[REFERENCE]:
-                        value = value[step]
+                    call = call.replaced(path, reduce(getitem, leaf[REFERENCE], results))
                 except (LookupError, TypeError):
                     raise BadRequest(f"no earlier call returned {json.dumps(leaf)}") from None
-                call = call.replaced(path, value)
         return call
 
     def __str__(self) -> str:

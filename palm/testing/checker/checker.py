@@ -20,7 +20,7 @@ from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.arguments import blank_call
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.evidence import is_about_data
-from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict
+from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict, has_fault
 from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.state import RESULT
@@ -48,8 +48,7 @@ RESERVED_RUNS = 12
 _OUT_OF_BUDGET = "the budget ended first"
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
+class Finding(NamedTuple):
     """An error or a question. `id` names a question by its function and target, and an error by its symptom."""
 
     verdict: Verdict
@@ -89,13 +88,14 @@ class Report:
 
 
 class _Turn(NamedTuple):
-    """The next run of a workload. `runs` makes it, and then tells whether the run after it is required."""
+    """The next run of a workload. `runs` makes it, and then yields the next `required_runs`, which is an estimate."""
 
     is_optional: bool
     priority: float
     order: int
     item: Ranked
-    runs: Iterator[bool]
+    runs: Iterator[int]
+    required_runs: int = USUAL_RUNS
 
 
 class Checker:
@@ -113,8 +113,6 @@ class Checker:
         self._failed: list[Finding] = []
         self._queue: list[_Turn] = []
         self._planned: set[tuple[Workload, bool]] = set()
-        self._unfinished: dict[Ranked, int] = {}
-        """The workloads with required runs that are still to be made, and about how many each has."""
         gc.set_threshold(*GC_THRESHOLDS)
 
     def check(self, before: Sequence[Call], examples: Sequence[Call]) -> Report:
@@ -122,8 +120,8 @@ class Checker:
         trials, probing_runs = self._trials, 0
         self._workloads = workloads = Workloads(trials, tuple(before), examples)
         with suppress(OutOfBudget):
-            while (self._unfinished if self._only_required else self._queue) or workloads.states:
-                if not workloads.states or (self._unfinished and probing_runs > PROBING_SHARE * trials.runs):
+            while self._queue or workloads.states:
+                if not workloads.states or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
                     self._take_turn()
                     continue
                 runs = trials.runs
@@ -141,8 +139,8 @@ class Checker:
             except Uncheckable as error:
                 raise BadRequest(str(error)) from error
             if not self._found.errors and not self._found.questions:
-                self._plan([Ranked(0, workload, has_faults=bool(plan.points) and not plan.is_only_delayed)])
-            while self._unfinished if self._only_required else self._queue:
+                self._plan([Ranked(0, workload, has_fault(plan))])
+            while self._queue:
                 self._take_turn()
             self._found.is_complete = True
         return self.report(workload.functions)
@@ -150,28 +148,29 @@ class Checker:
     def report(self, functions: Iterable[str]) -> Report:
         """Return the findings so far, and what the runs so far show about the functions."""
         report = replace(self._found, checked=[], not_checked={}, examples={}, unreached={}, runs=self._trials.runs)
+        failing = {function for error in report.errors for function in error.workload.functions}
         for function in functions:
             callers = self._callers_of(function)
-            if any(not callers.isdisjoint(error.workload.functions) for error in report.errors):
+            problems = {caller: problem for caller in callers if (problem := self._problem_of(caller))}
+            if callers & failing or not problems:
                 report.checked.append(function)
-            elif unchecked := sorted(caller for caller in callers - {function} if self._problem_of(caller)[0]):
-                report.not_checked[function] = f"it is a task of {unchecked[0]}, which is not checked"
-            elif function not in callers or not (problem := self._problem_of(function))[0]:
-                report.checked.append(function)
+            elif function in problems:
+                report.not_checked[function] = problems[function]
+                self._add_advice(report, function, problems[function])
             else:
-                report.not_checked[function], needs_example = problem
-                if needs_example:
-                    report.examples[function] = self._example_of(function)
-                if report.not_checked[function].startswith("no call reached"):
-                    report.unreached[function] = self._unreached_lines(function)
+                report.not_checked[function] = f"it is a task of {min(problems)}, which is not checked"
         if self._workloads and not report.errors:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
         if not report.is_complete and any("the budget ended" in reason for reason in report.not_checked.values()):
-            states = len(self._workloads.states) if self._workloads else 0
-            report.runs_left = max(1, sum(self._unfinished.values()) + USUAL_RUNS * states * len(self._trials.evidence))
+            untried = len(self._workloads.states) * len(self._trials.evidence) if self._workloads else 0
+            report.runs_left = max(1, sum(turn.required_runs for turn in self._required_turns) + USUAL_RUNS * untried)
             # Runs that are still to be made may reveal further ones.
             report.budget_needed_s = ceil(self._trials.spent_s * (1 + 1.5 * report.runs_left / max(1, report.runs)))
         return report
+
+    @property
+    def _required_turns(self) -> list[_Turn]:
+        return [turn for turn in self._queue if not turn.is_optional]
 
     def _callers_of(self, function: str) -> set[str]:
         """Return the functions whose calls run this one: those that enqueue it, or else itself."""
@@ -181,30 +180,37 @@ class Checker:
             found += sorted(enqueuing.get(task, set()).difference(found))
         return set(found) - enqueuing.keys() or {function}
 
-    def _problem_of(self, function: str) -> tuple[str, bool]:
-        """Return why a function is not checked, or else "", and whether an example call would help."""
-        workloads, evidence = self._workloads, self._trials.evidence[function]
-        doubts = [oracle.doubt for workload, oracle in self._oracles.items() if function in workload.functions]
-        if gap := next(filter(None, [*evidence.gaps, *doubts]), ""):
-            return gap, False
+    def _problem_of(self, function: str) -> str:
+        """Return why a function is not checked, or else ""."""
+        workloads = self._workloads
+        oracles = [oracle for workload, oracle in self._oracles.items() if function in workload.functions]
+        if gaps := [*self._trials.evidence[function].gaps, *(oracle.doubt for oracle in oracles if oracle.doubt)]:
+            return gaps[0]
         if workloads is None:
             is_finished = self._found.is_complete
-            oracles = self._oracles.values()
-            if oracles and not any(oracle.has_success(function) for oracle in oracles):
-                return "every call raised", False
+            if oracles and all(function not in oracle.succeeding for oracle in oracles):
+                return "every call raised"
         else:
-            cases = [case for case in workloads.cases if case.call.function == function]
+            cases = workloads.cases_of(function)
             if all(case.has_failed for case in cases):
-                return workloads.problems.get(function, _OUT_OF_BUDGET), function in workloads.problems
+                return workloads.problems.get(function, _OUT_OF_BUDGET)
             is_finished = (
                 any(function in workload.functions for workload, _ in self._planned)
-                and all(function not in item.workload.functions for item in self._unfinished)
+                and all(function not in turn.item.workload.functions for turn in self._required_turns)
                 and (workloads.has_tried_near_states or not any(case.trial.effects for case in cases))
             )
-        if not is_finished:
-            return _OUT_OF_BUDGET, False
-        unreached = self._unreached(function)
-        return unreached, bool(unreached) and workloads is not None
+        return self._unreached(function) if is_finished else _OUT_OF_BUDGET
+
+    def _add_advice(self, report: Report, function: str, problem: str) -> None:
+        """Add the lines that no call has reached, and a call to complete if other arguments could help."""
+        workloads = self._workloads
+        if problem.startswith("no call reached"):
+            report.unreached[function] = self._unreached_lines(function)
+        if workloads and (problem.startswith("no call") or problem == workloads.problems.get(function)):
+            if function in workloads.generated:
+                report.examples[function] = workloads.cases_of(function)[0].call
+            else:  # the user's own examples are printed anyway
+                report.examples[function] = blank_call(self._trials.subject, function)
 
     def _unreached(self, function: str) -> str:
         if lines := self._unreached_lines(function):
@@ -221,54 +227,46 @@ class Checker:
             lines.setdefault(f"{self._trials.subject.name}.{function}:unreached:{name.strip('<>')}", line)
         return {id: line for id, line in lines.items() if id not in self._accepted}
 
-    def _example_of(self, function: str) -> Call:
-        assert self._workloads is not None, "a replay has its calls"
-        tried = (case.call for case in self._workloads.cases if case.call.function == function)
-        # The user's own examples are printed anyway.
-        return (function in self._workloads.generated and next(tried, None)) or blank_call(
-            self._trials.subject, function
-        )
-
     def _plan(self, items: Iterable[Ranked]) -> None:
         for item in sorted(items, key=lambda item: (item.is_optional, item.rank)):
             if (item.workload, item.has_faults) not in self._planned:
                 self._planned.add((item.workload, item.has_faults))
-                if item.is_required:
-                    self._unfinished[item] = USUAL_RUNS
-                heappush(
-                    self._queue, _Turn(not item.is_required, item.rank, len(self._planned), item, self._explore(item))
-                )
+                self._enqueue(_Turn(item.is_optional, item.rank, len(self._planned), item, self._explore(item)))
+
+    def _enqueue(self, turn: _Turn) -> None:
+        if not (turn.is_optional and self._only_required):
+            heappush(self._queue, turn)
 
     def _take_turn(self) -> None:
-        turn = heappop(self._queue)
-        item, is_required = turn.item, None
+        turn = self._queue[0]  # it must still be waiting if the budget ends during its run
+        item, required = turn.item, None
         if not self._is_known_to_fail(item):
             if turn.is_optional and self._workloads and self._trials.runs + RESERVED_RUNS > self._trials.max_runs:
                 raise OutOfBudget
             try:
-                is_required = next(turn.runs, None)
+                required = next(turn.runs, None)
             except Uncheckable as error:
                 for function in item.workload.functions:
                     self._trials.evidence[function].gaps.append(str(error))
-        if not is_required:
-            self._unfinished.pop(item, None)
-        if is_required is not None:
+        heappop(self._queue)
+        if required is not None:
             # The delays on one instance mostly repeat those of two instances.
             delays_per_rank = ONE_INSTANCE_RUNS_PER_RANK if item.workload.shares_instance else DELAYS_PER_RANK
             priority = turn.priority + 1 / (FAULTS_PER_RANK if item.has_faults else delays_per_rank)
-            heappush(self._queue, turn._replace(is_optional=not is_required, priority=priority))
+            is_optional = turn.is_optional or not required
+            self._enqueue(turn._replace(is_optional=is_optional, priority=priority, required_runs=required))
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
         """Whether the workload would only show a bug again. A race can hide in any workload with its functions."""
         return any(
             set(error.workload.functions) <= set(item.workload.functions)
-            and (item.has_faults or not error.plan.points or error.plan.is_only_delayed)
+            and (item.has_faults or not has_fault(error.plan))
             and len(error.workload.calls) <= len(item.workload.calls)
             for error in self._failed
         )
 
-    def _explore(self, item: Ranked) -> Iterator[bool]:
-        """Make the runs of a workload. Between two runs, yield whether the second is required."""
+    def _explore(self, item: Ranked) -> Iterator[int]:
+        """Make the runs of a workload. Between two runs, yield how many required ones are left."""
         trial = self._check_run(item.workload, Plan(0))
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
         run = trial.run if item.has_faults else _with_race_windows(trial.run, item.workload)
@@ -285,14 +283,12 @@ class Checker:
             waiting = sorted(one for one in waiting if skips_nothing or not repeats.has(one[1].plan))
             if not waiting:
                 break
-            if item in self._unfinished:
-                self._unfinished[item] = sum(not is_optional for is_optional, _ in waiting)
-            yield bool(self._unfinished.get(item))
+            yield sum(not is_optional for is_optional, _ in waiting)
             _, candidate = waiting.pop(0)
             trial = self._check_run(item.workload, candidate.plan)
             search.record_run(candidate, trial.run)
         if not item.has_faults:
-            yield False
+            yield 0
             self._check_run(item.workload, Plan(1))  # with random latencies
 
     def _check_run(self, workload: Workload, plan: Plan) -> Trial:
@@ -318,22 +314,21 @@ class Checker:
             self._failed.append(finding := Finding(verdict, workload, plan, explanation, verdict.id))
             if all((one.verdict.kind, one.workload.functions) != (verdict.kind, workload.functions) for one in errors):
                 errors.append(finding)
-        elif len(workload.calls) == 1 or not plan.points or plan.is_only_delayed:  # others add no new repetition
+        elif len(workload.calls) == 1 or not has_fault(plan):  # others add no new repetition
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
             for target in targets or ["connection" if verdict.kind == STALE else RESULT]:
                 id = f"{self._trials.subject.name}.{workload.calls[0].function}:{target}"
-                on_target = replace(verdict, difference=verdict.difference.on(target))
+                on_target = verdict._replace(difference=verdict.difference.on(target))
                 self._found.questions.setdefault(id, Finding(on_target, workload, plan, explanation, id))
 
 
 def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:
     """Whether a run is the first with its kind of fault at an operation of the user's code."""
-    moments = {(point.kind, point.number) for point in candidate.plan.points[:1]}
-    steps = [step for step in baseline.timeline.steps if (step.kind, step.number) in moments]
-    is_users = any(
-        step.source or step.stack and not step.is_in_background or step.kind in (START, RETURN) for step in steps
-    )
-    return item.is_required and is_users and candidate.priority < (REQUIRED_FAULT_PRIORITY if item.has_faults else 1)
+    point = candidate.plan.points[0]
+    steps = (step for step in baseline.timeline.steps if (step.kind, step.number) == (point.kind, point.number))
+    is_users = any(one.source or (one.stack and not one.is_in_background) for one in steps)
+    is_first = candidate.priority < (REQUIRED_FAULT_PRIORITY if item.has_faults else 1)
+    return is_first and (is_users or point.kind in (START, RETURN))
 
 
 def _with_race_windows(run: Run, workload: Workload) -> Run:

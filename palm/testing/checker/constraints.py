@@ -6,7 +6,9 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from operator import ge, gt, le, lt
 from random import Random
+from statistics import fmean
 from typing import Any
 
 import msgspec
@@ -29,7 +31,7 @@ _FORMATS = {
     "uuid": "00000000-0000-4000-8000-000000000001",
     **{f"uuid{version}": f"00000000-0000-{version}000-8000-000000000001" for version in range(1, 9)},
 }
-_BOUNDS = "minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"
+_BOUNDS = {"minimum": ge, "exclusiveMinimum": gt, "maximum": le, "exclusiveMaximum": lt}
 
 Schema = Mapping[str, Any]
 
@@ -104,14 +106,12 @@ def _value_of(schema: Schema, definitions: Schema) -> Any:
 
 def _number(schema: Schema) -> float:
     """Return the allowed multiple that is nearest to 1, or else the middle of a narrow range."""
-    low, above, high, below = (schema.get(name) for name in _BOUNDS)
-    step = schema.get("multipleOf", 1)
-    first = max(-math.inf if low is None else math.ceil(low / step), -math.inf if above is None else above // step + 1)
-    last = min(math.inf if high is None else high // step, math.inf if below is None else math.ceil(below / step) - 1)
-    if first > last:
-        bounds: list[float] = [schema[name] for name in _BOUNDS if name in schema]
-        return sum(bounds) / len(bounds)
-    value = min(max(1, first), last) * step
+    bounds, step = {name: schema[name] for name in _BOUNDS if name in schema}, schema.get("multipleOf", 1)
+    near = [step * (start // step + distance) for start in (step, *bounds.values()) for distance in (0, 1, -1)]
+    allowed = [one for one in near if all(_BOUNDS[name](one, bound) for name, bound in bounds.items())]
+    if not allowed:
+        return fmean(bounds.values())
+    value = min(allowed, key=lambda one: abs(one - step))
     return int(value) if schema["type"] == "integer" else float(value)
 
 

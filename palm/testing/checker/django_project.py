@@ -149,10 +149,10 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_server: b
                 if migrates and connection.vendor == "sqlite":
                     _migrate(connection.alias)
             close_django_connections()
-            files = guard.save_files()
+            files = guard.files.save()
             prepare(sim, migrates=migrates)
             start_workers(sim)  # this changes some settings for good, which all runs must see
-        guard.keep_files(files)
+        guard.files.keep(files)
 
     migrates = True
     try:

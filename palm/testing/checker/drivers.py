@@ -7,11 +7,14 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code.patching.imports import Imports
 from palm.sim.user_code.sandbox import set_permanently
+
+if TYPE_CHECKING:
+    from palm.testing.checker.guard import Guard
 
 REFUSED = {
     "MySQLdb._mysql": ("connect", "connection"),
@@ -42,37 +45,33 @@ WRITERS = {
 }
 """The functions that create a file without an audit event, with the position and name of the path's parameter."""
 
-Refuse = Callable[[str], NoReturn]
 
-
-def patch_drivers(url: Callable[[], str], refuse: Refuse, check_path: Callable[[str], None]) -> None:
-    """Patch the drivers for the rest of the process, each as soon as it is imported. `url` names the simulated
-    PostgreSQL database.
-    """
-    pending: dict[str, Callable[[Any], None]] = {
-        **{module: partial(_refuse_all, paths, refuse) for module, paths in REFUSED.items()},
-        **{module: partial(_check_paths, writers, refuse, check_path) for module, writers in WRITERS.items()},
-        "psycopg": partial(_redirect_psycopg, url),
-        "psycopg.pq": partial(_redirect_libpq, url, refuse),
-        "psycopg2": partial(_redirect_psycopg2, url),
+def patch_drivers(guard: Guard) -> None:
+    """Patch the drivers for the rest of the process, each as soon as it is imported."""
+    pending: dict[str, Callable[[Guard, Any], None]] = {
+        **dict.fromkeys(REFUSED, _refuse_all),
+        **dict.fromkeys(WRITERS, _check_paths),
+        "psycopg": _redirect_psycopg,
+        "psycopg.pq": _redirect_libpq,
+        "psycopg2": _redirect_psycopg2,
     }
 
     def patch(name: str, load: Callable[[], object]) -> None:
         load()
         if name in pending and name in sys.modules:
-            pending.pop(name)(sys.modules[name])
+            pending.pop(name)(guard, sys.modules[name])
 
     for name in list(pending):
         patch(name, object)
     sys.meta_path.insert(0, Imports(pending, patch, lambda load: load(), lambda name, load: load()))
 
 
-def _refuse_all(paths: tuple[str, ...], refuse: Refuse, module: Any) -> None:
-    for path in paths:
+def _refuse_all(guard: Guard, module: Any) -> None:
+    for path in REFUSED[module.__name__]:
         holder, name = _holder_of(module, path)
 
         def refused(*args: object, path: str = path, **options: object) -> NoReturn:
-            refuse(f"call {module.__name__}.{path}, which is not simulated: replace it in the set-up function")
+            guard.refuse(f"call {module.__name__}.{path}, which is not simulated: replace it in the set-up function")
 
         if isinstance(original := getattr(holder, name, None), type):
             set_permanently(holder, name, type(name, (), {"__new__": refused}))
@@ -80,9 +79,7 @@ def _refuse_all(paths: tuple[str, ...], refuse: Refuse, module: Any) -> None:
             set_permanently(holder, name, refused)
 
 
-def _check_paths(
-    writers: dict[str, tuple[int, str]], refuse: Refuse, check_path: Callable[[str], None], module: Any
-) -> None:
+def _check_paths(guard: Guard, module: Any) -> None:
     def checked(real: Callable[..., Any], position: int, parameter: str) -> Callable[..., Any]:
         @wraps(real)
         def write(*args: Any, **options: Any) -> Any:
@@ -90,13 +87,13 @@ def _check_paths(
             if isinstance(path, str | bytes | os.PathLike):
                 filesystem = options.get("filesystem")
                 if "://" in os.fsdecode(path) or (filesystem and type(filesystem).__name__ != "LocalFileSystem"):
-                    refuse(f"write to {os.fsdecode(path)} on another file system: use a relative path")
-                check_path(os.path.expanduser(os.fsdecode(path)))
+                    guard.refuse(f"write to {os.fsdecode(path)} on another file system: use a relative path")
+                guard.check_path(os.path.expanduser(os.fsdecode(path)))
             return real(*args, **options)
 
         return write
 
-    for path, (position, parameter) in writers.items():
+    for path, (position, parameter) in WRITERS[module.__name__].items():
         holder, name = _holder_of(module, path)
         set_permanently(holder, name, checked(getattr(holder, name), position, parameter))
 
@@ -106,28 +103,28 @@ def _holder_of(module: Any, path: str) -> tuple[Any, str]:
     return getattr(module, owner) if owner else module, name
 
 
-def _simulated_parameters(url: Callable[[], str], conninfo: str, **options: Any) -> Any:
+def _simulated_parameters(guard: Guard, conninfo: str, **options: Any) -> Any:
     to_dict = sys.modules["psycopg.conninfo"].conninfo_to_dict
-    parameters = to_dict(url(), options=to_dict(conninfo, **options).get("options"), hostaddr=LOOPBACK)
+    parameters = to_dict(guard.postgres_url(), options=to_dict(conninfo, **options).get("options"), hostaddr=LOOPBACK)
     return defaultdict(lambda: None, parameters)  # psycopg 3.1 looks up `connect_timeout`
 
 
-def _redirect_psycopg(url: Callable[[], str], psycopg: Any) -> None:
+def _redirect_psycopg(guard: Guard, psycopg: Any) -> None:
     """Replace the parameters before psycopg resolves the host's name."""
 
     async def parameters(conninfo: str, **options: Any) -> Any:
-        return _simulated_parameters(url, conninfo, **options)
+        return _simulated_parameters(guard, conninfo, **options)
 
-    psycopg.Connection._get_connection_params = staticmethod(partial(_simulated_parameters, url))
+    psycopg.Connection._get_connection_params = staticmethod(partial(_simulated_parameters, guard))
     psycopg.AsyncConnection._get_connection_params = staticmethod(parameters)
 
 
-def _redirect_libpq(url: Callable[[], str], refuse: Refuse, pq: Any) -> None:
+def _redirect_libpq(guard: Guard, pq: Any) -> None:
     def refused(*args: object) -> NoReturn:
-        refuse("connect with psycopg's `PGconn`: call `psycopg.connect`")
+        guard.refuse("connect with psycopg's `PGconn`: call `psycopg.connect`")
 
     def connect_start(conninfo: bytes) -> Any:
-        parameters = _simulated_parameters(url, conninfo.decode())
+        parameters = _simulated_parameters(guard, conninfo.decode())
         return real.connect_start(sys.modules["psycopg.conninfo"].make_conninfo(**parameters).encode())
 
     real = pq.PGconn
@@ -135,17 +132,17 @@ def _redirect_libpq(url: Callable[[], str], refuse: Refuse, pq: Any) -> None:
     set_permanently(pq, "PGconn", type("PGconn", (real,), {name: staticmethod(one) for name, one in methods.items()}))
 
 
-def _redirect_psycopg2(url: Callable[[], str], psycopg2: Any) -> None:
+def _redirect_psycopg2(guard: Guard, psycopg2: Any) -> None:
     real_connect, native_connect = psycopg2.connect, psycopg2._connect
 
     @wraps(real_connect)
     def connect(*args: Any, **options: Any) -> Any:
-        url()  # starting the service replaces `psycopg2._connect`, so it must happen before that is looked up
+        guard.postgres_url()  # starting the service replaces `psycopg2._connect`, so it must come first
         return real_connect(*args, **options)
 
     def redirected(dsn: str) -> Any:
         wanted = psycopg2.extensions.parse_dsn(dsn)
-        return psycopg2.extensions.make_dsn(url(), options=wanted.get("options"), hostaddr=LOOPBACK)
+        return psycopg2.extensions.make_dsn(guard.postgres_url(), options=wanted.get("options"), hostaddr=LOOPBACK)
 
     def connect_natively(dsn: str, *args: Any, **options: Any) -> Any:
         return native_connect(redirected(dsn), *args, **options)

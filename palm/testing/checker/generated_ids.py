@@ -90,10 +90,8 @@ def _advance_tables(database: sqlite3.Connection, offset: int) -> Iterator[Advan
         # This creates the table of counters, and makes the server's connections read the definitions again.
         database.executescript("CREATE TABLE palm_ids (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE palm_ids")
         quoted = table.replace('"', '""')
-        issued = (
-            f'SELECT rowid AS id FROM "{quoted}" UNION SELECT seq FROM sqlite_sequence WHERE name = ? UNION SELECT 0'
-        )
-        [(last,)] = database.execute(f"SELECT MAX(id) FROM ({issued})", [table])
+        issued = f'SELECT rowid AS id FROM "{quoted}" UNION SELECT seq FROM sqlite_sequence WHERE name = ?'
+        [(last,)] = database.execute(f"SELECT MAX(id) FROM ({issued} UNION SELECT 0)", [table])
         database.execute("DELETE FROM sqlite_sequence WHERE name = ?", [table])
         database.execute("INSERT INTO sqlite_sequence VALUES (?, ?)", [table, last + offset])
         yield Advance(last + offset + 1, offset)

@@ -12,7 +12,6 @@ import re
 import sqlite3
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -30,8 +29,8 @@ from palm.sim.user_code.filesystem import reads, sqlite
 from palm.sim.user_code.filesystem.files import path_in_folder
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file
+from palm.testing.checker import run_files
 from palm.testing.checker.drivers import patch_drivers
-from palm.testing.checker.run_files import OpenDatabase, RunFiles
 from palm.testing.simulate import Simulation
 
 _NETWORK_EVENTS = {
@@ -61,7 +60,6 @@ _EVENTS = frozenset({*_NETWORK_EVENTS, *_PROCESS_EVENTS, *_FILE_EVENTS, "sqlite3
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _HARMLESS_PATH = re.compile(r"/dev/(null|tty|stdout|stderr)$|.*/__pycache__(/|$)")
 _BYTECODE_WRITER = SourceFileLoader.set_data.__code__
-_POSTGRES_FILES = backend.__file__, server.__file__
 _CONNECT_LATER = "connect in the constructor, `on_start` or a function, where the service is simulated"
 
 
@@ -74,46 +72,34 @@ class Guard:
 
     Attributes:
         folder: The working directory of every run.
+        own_files: The source files of the command that it does not restrict, such as those that manage PostgreSQL.
         refusals: What the guard has refused during the import or the current run, even if the code caught the error.
     """
 
     def __init__(self) -> None:
-        self._files = RunFiles()
-        self.folder = self._files.folder
+        self.own_files = {backend.__file__, server.__file__, run_files.__file__}
+        self.files = run_files.RunFiles()
+        self.folder = self.files.folder
         self.refusals: list[str] = []
         self._sim: Simulation | None = None
-        self._lifted_in: int | None = None
         self._real_connect = sqlite3.connect
         sys.pycache_prefix = sys.pycache_prefix and os.path.abspath(sys.pycache_prefix)
         os.chdir(self.folder)
-        tempfile.tempdir = os.environ["TMPDIR"] = str(self._files.temporary)
-        set_hypothesis_home_dir(self._files.scratch)
+        tempfile.tempdir = os.environ["TMPDIR"] = str(self.files.temporary)
+        set_hypothesis_home_dir(self.files.scratch)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]
         sqlite.relocate, reads.are_reported = self.relocate, True
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
-        _posixsubprocess.fork_exec = lambda *args: self._refuse("start a process")
-        patch_drivers(self._postgres_url, self._refuse, self._check_path)
+        _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")
+        patch_drivers(self)
         sys.addaudithook(self._on_event)
-
-    def save_files(self) -> Path:
-        """Return a copy of the run's files as they are now."""
-        with self.lifted():  # setting the times of a link looks like changing its target
-            return self._files.save()
-
-    def keep_files(self, saved: Path | None = None) -> None:
-        """Make every run start with the files that were saved, or else with the present ones."""
-        self._files.keep(saved or self.save_files())
-
-    def reset_files(self) -> None:
-        with self.lifted():
-            self._files.reset()
 
     @contextmanager
     def serving(self, sim: Simulation) -> Iterator[None]:
         """Give a simulation the folder, and simulated services at all addresses."""
-        self.reset_files()
+        self.files.reset()
         self.refusals.clear()
         self._sim, sim.folder = sim, self.folder
         sim.services.start_on_demand()
@@ -122,15 +108,6 @@ class Guard:
             yield
         finally:
             self._sim = None
-
-    @contextmanager
-    def lifted(self) -> Iterator[None]:
-        """Let this thread write the command's own files."""
-        self._lifted_in = threading.get_native_id()
-        try:
-            yield
-        finally:
-            self._lifted_in = None
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (event == "open" and not arguments[2] & _WRITE_FLAGS):
@@ -142,31 +119,30 @@ class Guard:
             if event != "os.kill" or (arguments[0] != os.getpid() and arguments[1]):
                 self._refuse_unless_own("start or signal a process")
         elif event == "sqlite3.connect":
-            self._check_path(sqlite.path_of(arguments[0], is_uri=True) or self.folder)
+            self.check_path(sqlite.path_of(arguments[0], is_uri=True) or self.folder)
         elif event != "os.mkdir" or not os.path.isdir(arguments[0]):
             for position, folder_position in _FILE_EVENTS[event]:
                 path, folder = arguments[position], None if folder_position is None else arguments[folder_position]
                 if not isinstance(path, int):
                     path = os.fsdecode(path) if folder in (None, -1) else path_in_folder(folder, path)
-                    self._check_path(path, follows_link=event not in ("os.remove", "os.rename"))
+                    self.check_path(path, follows_link=event not in ("os.remove", "os.rename"))
 
-    def _check_path(self, path: str | Path, *, follows_link: bool = True) -> None:
+    def check_path(self, path: str | Path, *, follows_link: bool = True) -> None:
         parent, name = os.path.split(path)
         real = os.path.realpath(path) if follows_link else os.path.join(os.path.realpath(parent), name)
-        if not self._files.contains(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
+        if not self.files.contains(real) and not _HARMLESS_PATH.match(os.path.abspath(path)):
             self._refuse_unless_own(f"write to {path}, outside the run's folder: use a relative path")
 
     def _refuse_unless_own(self, action: str) -> None:
-        """Allow only the command's output, Python's bytecode, and the management of the simulator's PostgreSQL."""
+        """Allow only Python's bytecode, and the code in `own_files`."""
         frame: FrameType | None = sys._getframe()
         while frame is not None and not is_user_file(frame.f_code.co_filename):
-            if frame.f_code.co_filename in _POSTGRES_FILES or frame.f_code is _BYTECODE_WRITER:
+            if frame.f_code.co_filename in self.own_files or frame.f_code is _BYTECODE_WRITER:
                 return
             frame = frame.f_back
-        if self._lifted_in != threading.get_native_id():
-            self._refuse(action)
+        self.refuse(action)
 
-    def _refuse(self, action: str) -> NoReturn:
+    def refuse(self, action: str) -> NoReturn:
         frame: FrameType | None = sys._getframe()
         is_library_import = False
         while frame is not None and not is_user_file(frame.f_code.co_filename):
@@ -178,9 +154,9 @@ class Guard:
             self.refusals.append(text)
         raise Refused(text)
 
-    def _postgres_url(self) -> str:
+    def postgres_url(self) -> str:
         if self._sim is None:
-            self._refuse(f"connect to a real PostgreSQL server: {_CONNECT_LATER}")
+            self.refuse(f"connect to a real PostgreSQL server: {_CONNECT_LATER}")
         with sandbox.entered(None):
             shared = server.shared_server()  # it is in use during the migration too, before `postgres` returns
             return shared.url if shared.is_in_use else self._sim.postgres()
@@ -188,7 +164,7 @@ class Guard:
     def relocate(self, database: Any, is_uri: bool) -> Any:
         """Replace an SQLite database outside the folder with one inside it."""
         path = sqlite.path_of(database, is_uri)
-        if not path or self._files.contains(path):
+        if not path or self.files.contains(path):
             return database
         inside = self.folder / quote(path, safe="")[-200:]
         name = os.fsdecode(database)
@@ -198,21 +174,21 @@ class Guard:
         is_uri = options.get("uri", False)
         database = self.relocate(database, is_uri)
         connection: sqlite3.Connection = self._real_connect(database, *args, **options)
-        entry = OpenDatabase(connection, Path(path := sqlite.path_of(database, is_uri)))
+        entry = run_files.OpenDatabase(connection, Path(path := sqlite.path_of(database, is_uri)))
         is_kept = bool(path) and sandbox.running_process() is None
         if is_kept:
-            self._files.open_databases.add(entry)
+            self.files.open_databases.add(entry)
         connection.set_authorizer(partial(self._authorize, entry if is_kept else None))
         return connection
 
-    def _authorize(self, entry: OpenDatabase | None, action: int, name: str | None, *others: object) -> int:
+    def _authorize(self, entry: run_files.OpenDatabase | None, action: int, name: str | None, *others: object) -> int:
         """Refuse ATTACH and VACUUM INTO for files outside the folder. A bound parameter has no name yet.
 
         `entry` is an argument only so that it lives as long as the connection.
         """
         if action != sqlite3.SQLITE_ATTACH:
             return sqlite3.SQLITE_OK
-        if name is not None and self._files.contains(sqlite.path_of(name, is_uri=True) or str(self.folder)):
+        if name is not None and self.files.contains(sqlite.path_of(name, is_uri=True) or str(self.folder)):
             return sqlite3.SQLITE_OK
         self.refusals.append(f"refused to attach the database {name or '?'}: name a file in the run's folder")
         return sqlite3.SQLITE_DENY

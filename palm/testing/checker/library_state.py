@@ -54,15 +54,12 @@ class LibraryState:
         changed = [self._owners[index] for index in self._watched.changed_parts()]
         if changed:
             self._watched.reset()
-        executed = [
-            self._modules[file] for file in sorted({code.co_filename for code in functions} & self._modules.keys())
-        ]
+        files = sorted({code.co_filename for code in functions} & self._modules.keys())
+        executed = [self._modules[file] for file in files]
+        imported = [value for module in executed for value in vars(module).values() if _file_of(value) in self._modules]
         is_repeated = not self._separated.issuperset(changed)
-        self._add([*changed, *executed, *(other for module in executed for other in self._imported_by(module))])
+        self._add([*changed, *executed, *imported])
         return is_repeated
-
-    def _imported_by(self, module: ModuleType) -> list[ModuleType]:
-        return [value for value in vars(module).values() if _file_of(value) in self._modules]
 
     def _add(self, modules: list[ModuleType]) -> None:
         self._separate.watch(dict.fromkeys(modules))

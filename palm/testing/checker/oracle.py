@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from dataclasses import replace
+from functools import cache, cached_property, partial
 from itertools import pairwise, permutations, product
+from typing import Any, NamedTuple
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import RETURN, START, Execution
@@ -45,15 +46,14 @@ class Uncheckable(Exception):
     """A workload fails even without concurrency and faults, for a reason that is not the answer of a function."""
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
+class Verdict(NamedTuple):
     """How a run differs from the nearest serial outcome. `detail` is the text of an exception or a hang, and `id`
     names an error that has been confirmed.
     """
 
     kind: str
     trial: Trial
-    difference: Difference
+    difference: Difference = Difference(Counter(), Counter())
     detail: str = ""
     id: str = ""
 
@@ -70,116 +70,97 @@ class Oracle:
         self._trials, self._workload, self._accepted = trials, workload, accepted
         self._orders = list(dict.fromkeys(permutations(workload.calls)))
         instances = 1 if workload.shares_instance else max(2, len(workload.calls))
-        self._in_order = Script(is_serial=True, instances=instances)
-        # A replay has no other runs from which to learn what the functions do.
-        is_first = not all(trials.evidence[function].executed for function in workload.functions)
-        first = replace(self._in_order, is_traced=is_first)
-        self._plain = [self._run_serially(order, Plan(0), first) for order in self._orders]
-        self.reference = self._plain[0].run.timeline
-        """A run without faults, which shows what an interrupted function would have done next."""
+        self._concurrent = Script(instances=instances, is_settling=True)  # as are all but the first runs
+        self._serial: dict[Trial, int] = {}
+        """The runs whose outcomes are correct, and how long each has waited (ns). The window of a rate limit may pass
+        during a wait, so such a run excuses only runs that took as long.
+        """
+        self._twins: dict[Trial, Trial] = {}
+        """For each run with another seed or timing, the plain run of the same calls."""
+        self._ids = GeneratedIds()
+        self._masked: object = None
+        self._run_spread = cache(partial(trials.run, workload, script=self._concurrent))
         self.doubt = ""
         """Why a run that has raised a suspicion could not be judged."""
-        self._serial = list(self._plain)
-        self._twins: list[tuple[Trial, Trial]] = []
-        self._late: list[tuple[Trial, int]] = []
-        """The serial runs in which the window of a rate limit may have passed, and how long each has waited (ns)."""
-        self._ignored: set[int] = set()
-        """The ids of those that have waited for longer than the run under judgement took."""
-        self._ids = GeneratedIds()
-        self._is_confirmed = False
-        self._spread_seeds: set[int] = set()
-        self._unstudied = sources_in((step for one in self._plain for step in one.effects), self._plain[0].redis_urls)
-        executions = [execution for trial in self._plain for execution in trial.executions]
-        self._writes: dict[str, set[Hashable]] = defaultdict(set)
-        """For each function, the places at which it writes in serial runs."""
-        for execution in executions:
-            self._writes[execution.function].update(own_lines(step) for step in execution.effects if step.writes)
-        self._concurrent = Script(instances=instances)
-        has_tasks = any(map(is_task, executions))
+        # A replay has no other runs from which to learn what the functions do.
+        is_first = not all(trials.evidence[function].executed for function in workload.functions)
+        self._plain = self._add_orders(is_traced=is_first, is_settling=False)
+        self.reference = self._plain[0].run.timeline
+        """A run without faults, which shows what an interrupted function would have done next."""
+        self.succeeding = {one.call.function for trial in self._plain for one in trial.answers if not one.error}
+        self._executions = [execution for trial in self._plain for execution in trial.executions]
+        self._effects = [step for trial in self._plain for step in trial.effects]
+        self._unstudied = sources_in(self._effects, self._plain[0].redis_urls)
+        has_tasks = any(map(is_task, self._executions))
         self._has_background_work = has_tasks or any(trial.has_background_steps for trial in self._plain)
         """Whether something may still run when a call has returned, and so could race with the next call."""
         if len(workload.calls) > 1 and has_tasks:
-            deferring = replace(self._in_order, defers_tasks=True)
-            self._serial += [self._run_serially(order, Plan(0), deferring) for order in self._orders]
-        self._apply_masks()
+            self._add_orders(defers_tasks=True, is_settling=False)
+        self._update_outcomes(self._plain[0])
 
     def check(self, plan: Plan, *, is_traced: bool) -> tuple[Trial, Verdict | None]:
         """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is."""
-        has_fault = bool(plan.points) and not plan.is_only_delayed
-        script = replace(self._concurrent, must_retry=partial(self._is_rejected, has_fault), is_traced=is_traced)
+        must_retry = partial(self._is_rejected, plan)
+        script = replace(self._concurrent, must_retry=must_retry, is_traced=is_traced, is_settling=False)
         trial = self._trials.run(self._workload, plan, script)
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
-        with self._trials.settling():
-            verdict = self._settle(trial, has_fault)
+        verdict = self._settle(trial)
         if verdict is None and trial.stale_connection:
-            verdict = Verdict(STALE, trial, Difference(Counter(), Counter()), trial.stale_connection)
+            verdict = Verdict(STALE, trial, detail=trial.stale_connection)
         self.doubt = earlier_doubt or self._hidden_race(trial)
         if verdict is not None and verdict.id in self._accepted and verdict.kind != HANG:
-            self._serial.append(verdict.trial)
-            self._apply_masks()
+            self._serial[verdict.trial] = 0
+            self._update_outcomes(verdict.trial)
         return trial, verdict
 
-    def has_success(self, function: str) -> bool:
-        """Whether a call of the function returns in some serial order."""
-        return any(not one.error and one.call.function == function for trial in self._plain for one in trial.answers)
-
-    def _settle(self, trial: Trial, has_fault: bool) -> Verdict | None:
+    def _settle(self, trial: Trial) -> Verdict | None:
         """Judge a run, and make the further runs that could excuse it."""
-        if not self._twins and not self._is_serializable(trial):
-            self._learn_masks(1, replace(self._in_order, is_slow=True))
-            if self._late:  # short runs need masks too
-                self._learn_masks(1, replace(self._in_order, start_s=1))
-        verdict = self._judge(trial, has_fault)
+        plan = trial.run.plan
+        if not self._twins and self._outcome(trial.facts).facts not in (one.facts for one in self._outcomes):
+            self._learn_first_masks()
+        verdict = self._judge(trial)
         if _is_error(verdict) and self._unstudied:
             self._learn_ids()
-            verdict = self._judge(trial, has_fault)
+            verdict = self._judge(trial)
         if not _is_error(verdict):
             return verdict
         # The server may only have been busy, or may repair the damage later.
-        must_retry = partial(self._is_declined, has_fault, trial)
+        must_retry = partial(self._is_declined, trial)
         seems_busy = any(not answer.error and must_retry(answer) for answer in trial.answers)
-        if seems_busy and not has_fault and self._has_run_only_serial_code(trial):
-            must_retry = partial(self._is_rejected, has_fault)
+        if seems_busy and not has_fault(plan) and self._has_run_only_serial_code(trial):
+            must_retry = partial(self._is_rejected, plan)
         script = replace(self._concurrent, is_patient=True, must_retry=must_retry)
-        patient = self._trials.run(self._workload, trial.run.plan, script)
-        if _is_error(self._judge(patient, has_fault)):
-            self._confirm_masks()
-            self._add_spread_orders(trial)
-            if has_fault:
-                self._learn_repetition_masks()
-            if patient.span_ns > self._plain[0].span_ns and _is_error(self._judge(patient, has_fault)):
+        patient = self._trials.run(self._workload, plan, script)
+        if _is_error(self._judge(patient)):
+            self._add_rare_orders(trial)
+            if patient.span_ns > self._plain[0].span_ns and _is_error(self._judge(patient)):
                 self._add_late_orders(patient.span_ns)
-        verdict, later = (self._judge(one, has_fault) for one in (trial, patient))
-        if not _is_error(verdict):
+        verdict, later = (self._judge(one) for one in (trial, patient))
+        if not (verdict and verdict.is_error):
             return verdict
-        if not _is_error(later):
+        if not (later and later.is_error):
             return later
-        assert verdict is not None and later is not None, "both are errors"
-        return self._named(later if has_fault and later.kind != RACE else verdict)
+        return self._named(later if has_fault(plan) and later.kind != RACE else verdict)
 
-    def _ignore_later_than(self, trial: Trial) -> None:
-        ignored = {id(late) for late, wait_ns in self._late if wait_ns > trial.span_ns}
-        if ignored != self._ignored:
-            self._ignored = ignored
-            self._apply_masks()
+    def _is_rejected(self, plan: Plan, answer: Answer) -> bool:
+        return bool(answer.error) and (has_fault(plan) or answer.is_deliberate) and self._is_new(answer)
 
-    def _is_rejected(self, has_fault: bool, answer: Answer) -> bool:
-        return bool(answer.error) and (has_fault or answer.is_deliberate) and self._is_new(answer)
-
-    def _is_declined(self, has_fault: bool, trial: Trial, answer: Answer) -> bool:
+    def _is_declined(self, trial: Trial, answer: Answer) -> bool:
         """Whether a new answer can mean "busy". It cannot if the function has made all of its usual writes."""
+        if answer.error:
+            return self._is_rejected(trial.run.plan, answer)
         function = f"{self._trials.subject.name}.{answer.call.function}"
-        made = [_sure_writes(execution) for execution in trial.executions if execution.function == function]
-        may_be_busy = not answer.error and (has_fault or any(self._writes[function] - writes for writes in made))
-        return self._is_rejected(has_fault, answer) or (may_be_busy and self._is_new(answer))
+        steps = (step for execution in self._executions if execution.function == function for step in execution.effects)
+        usual = {own_lines(step) for step in steps if step.writes}
+        has_omitted_write = any(usual - _sure_writes(one) for one in trial.executions if one.function == function)
+        return (has_fault(trial.run.plan) or has_omitted_write) and self._is_new(answer)
 
     def _has_run_only_serial_code(self, trial: Trial) -> bool:
         """Whether no call took a branch of its own for being busy, so that a new answer came from half-written data."""
-        paths = {path_of(execution) for one in self._plain for execution in one.executions}
-        if not paths.issuperset(map(path_of, trial.executions)):
+        if not set(map(path_of, self._executions)).issuperset(map(path_of, trial.executions)):
             return False
-        script = replace(self._in_order, start_s=2, is_traced=True)  # the earlier runs may be cached without a trace
-        serial = [self._run_serially(order, Plan(0), script) for order in self._orders]
+        # The earlier runs may be cached without a trace.
+        serial = [self._run_serially(order, Plan(0), start_s=2, is_traced=True) for order in self._orders]
         concurrent = self._trials.run(self._workload, trial.run.plan, replace(self._concurrent, is_traced=True))
         return _instructions_of([concurrent]) <= _instructions_of(serial)
 
@@ -189,25 +170,23 @@ class Oracle:
             stuck = [one.effects[-1] for one in verdict.trial.executions if not one.outcome and one.effects]
             cause = " ".join(sorted({step.description.partition(" ")[0] for step in stuck}))
         id = error_id(self._trials.subject.name, self._workload, verdict.kind, verdict.difference, cause)
-        return replace(verdict, id=id)
+        return verdict._replace(id=id)
 
     def _hidden_race(self, trial: Trial) -> str:
         """Describe a race on a value that is masked as a whole, so that a lost update would not show."""
         hidden = {fact.place: fact for fact in trial.state if self._masks.hides(fact)}
         race = likeliest_race(trial.executions) if hidden else None
-        has_read_value = race is not None and not race.read.description.startswith(("stat ", "access "))
-        for target in targets_of(race.write) if race and has_read_value else ():
-            if target.name in hidden:
-                return f"two calls raced on {hidden[target.name].target}, whose value differs in every run"
-        return ""
+        if race is None or race.read.description.startswith(("stat ", "access ")):  # these read no value
+            return ""
+        targets = [hidden[one.name].target for one in targets_of(race.write) if one.name in hidden]
+        return f"two calls raced on {targets[0]}, whose value differs in every run" if targets else ""
 
     def _learn_ids(self) -> None:
         for source in self._unstudied[:MAX_ID_SOURCES]:
             twice = self._workload._replace(calls=self._workload.calls * 2)
-            trial = self._trials.run(twice, Plan(0), replace(self._in_order, advanced=source))
+            trial = self._trials.run(twice, Plan(0), replace(self._concurrent, is_serial=True, advanced=source))
             self._ids.learn(source, trial.advances, trial.facts)
         self._unstudied = []
-        self._apply_masks()
 
     def _outcome(self, facts: Iterable[Fact]) -> Outcome:
         return self._masks.apply(self._ids.marked(facts))
@@ -221,8 +200,8 @@ class Oracle:
 
     def _misordered(self, trial: Trial) -> Verdict | None:
         """Return an error if a list that calls change by position has its items in no serial order."""
-        steps = [step for one in self._plain for step in one.effects if step.kind == "redis"]
-        for key in sorted({key for step in steps for key in _BY_POSITION.findall(step.description)}):
+        commands = "; ".join(step.description for step in self._effects if step.kind == "redis")
+        for key in sorted(set(_BY_POSITION.findall(commands))):
             actual, *serial = (self._list_at(key, one) for one in (trial, *self._serial))
             if actual.fields and actual not in serial:  # the list may have expired
                 return Verdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
@@ -245,90 +224,91 @@ class Oracle:
         names -= {name for one in self._plain for name in one.files}
         return [fact for fact in trial.facts if fact.kind != "file" or fact.place not in names]
 
-    def _run_serially(self, calls: Sequence[Call], plan: Plan, script: Script) -> Trial:
+    def _run_serially(self, calls: Sequence[Call], plan: Plan, **changes: Any) -> Trial:
+        script = replace(self._concurrent, is_serial=True, **changes)
         trial = self._trials.run(self._workload._replace(calls=tuple(calls)), plan, script)
-        if not plan.points and (trial.problem or trial.run.error):
-            raise Uncheckable(trial.problem or str(trial.run.error))
+        if not plan.points and trial.failure:
+            raise Uncheckable(trial.failure)
         return trial
 
-    def _learn_masks(self, seed: int, script: Script) -> None:
-        for order, plain in zip(self._orders, self._plain, strict=True):
-            self._serial.append(twin := self._run_serially(order, Plan(seed), script))
-            self._twins.append((plain, twin))
-            if script.is_slow and _behaviour_of(twin) != _behaviour_of(plain):
-                self._late.append((twin, round(SLOW_GAP_S * NANOSECONDS)))
-        self._apply_masks()
+    def _add_orders(self, seed: int = 0, **changes: Any) -> list[Trial]:
+        """Run each serial order with some `changes` to the script, and count the outcomes as correct."""
+        trials = [self._run_serially(order, Plan(seed), **changes) for order in self._orders]
+        self._serial |= dict.fromkeys(trials, 0)
+        return trials
 
-    def _apply_masks(self) -> None:
-        twins = [(one, other) for one, other in self._twins if id(other) not in self._ignored]
-        self._masks = Masks([(self._ids.marked(one.facts), self._ids.marked(other.facts)) for one, other in twins])
-        self._outcomes = [self._outcome(trial.facts) for trial in self._serial if id(trial) not in self._ignored]
-        self._places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
+    def _learn_masks(self, seed: int, **changes: Any) -> None:
+        self._twins.update(zip(self._add_orders(seed, **changes), self._plain, strict=True))
 
-    def _confirm_masks(self) -> None:
-        if not self._is_confirmed:
-            self._is_confirmed = True
-            patient = replace(self._in_order, is_patient=True)
-            self._serial += [self._run_serially(order, Plan(0), patient) for order in self._orders]
-            if len(self._workload.calls) > 1 and not self._has_background_work:
-                hurried = replace(self._in_order, is_hurried=True)
-                self._serial += [self._run_serially(order, Plan(0), hurried) for order in self._orders]
-            for seed, start_s in CONFIRMING_STARTS_S.items():
-                self._learn_masks(seed, replace(self._in_order, start_s=start_s))
+    def _learn_first_masks(self) -> None:
+        self._learn_masks(1, is_slow=True)
+        if late := [slow for slow, plain in self._twins.items() if _behaviour_of(slow) != _behaviour_of(plain)]:
+            self._serial |= dict.fromkeys(late, round(SLOW_GAP_S * NANOSECONDS))
+            self._learn_masks(1, start_s=1)  # short runs need masks too
 
-    def _learn_repetition_masks(self) -> None:
-        """Mask what varies only once a call is repeated, such as the tokens that a bucket has gained since."""
-        calls = (*self._workload.calls, self._workload.calls[0])
-        one, other = (self._run_serially(calls, Plan(seed), self._in_order) for seed in (0, 1))
-        self._twins.append((one, other))
-        self._apply_masks()
+    def _update_outcomes(self, trial: Trial) -> None:
+        """Mask the serial outcomes that can excuse a run, unless nothing has been learned since the last time."""
+        span_ns = trial.span_ns
+        serial = [one for one, wait_ns in self._serial.items() if wait_ns <= span_ns]
+        twins = [(plain, twin) for twin, plain in self._twins.items() if self._serial.get(twin, 0) <= span_ns]
+        if self._masked != (serial, twins, self._unstudied):
+            self._masked = serial, twins, self._unstudied
+            self._masks = Masks([[self._ids.marked(one.facts) for one in pair] for pair in twins])
+            self._outcomes = [self._outcome(one.facts) for one in serial]
+            places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
+            self._difference = partial(difference, serial_places=places)
+
+    def _add_rare_orders(self, trial: Trial) -> None:
+        """Make the serial runs that are needed only before an error is reported."""
+        calls = self._workload.calls
+        self._add_orders(is_patient=True)
+        if len(calls) > 1 and not self._has_background_work:
+            self._add_orders(is_hurried=True)
+        for seed, start_s in CONFIRMING_STARTS_S.items():
+            self._learn_masks(seed, start_s=start_s)
+        self._add_spread_orders(trial)
+        if has_fault(trial.run.plan):
+            # Some values vary only once a call is repeated, such as the tokens that a bucket has gained since.
+            plain, twin = (self._run_serially((*calls, calls[0]), Plan(seed)) for seed in (0, 1))
+            self._twins[twin] = plain
 
     def _add_late_orders(self, wait_ns: int) -> None:
         """Run the serial orders with a wait before one call, because a delay or a fault also lets time pass."""
         for order, late in product(self._orders, range(len(self._workload.calls))):
-            trial = self._run_serially(order, Plan(0), replace(self._in_order, waits_ns=(*[0] * late, wait_ns)))
-            self._serial.append(trial)
-            self._late.append((trial, wait_ns))
-        self._apply_masks()
+            self._serial[self._run_serially(order, Plan(0), waits_ns=(*[0] * late, wait_ns))] = wait_ns
 
     def _add_spread_orders(self, trial: Trial) -> None:
         """Run the calls one at a time on the instances that they had in `trial`, whose memory may differ.
 
         The calls are sent at once, so that they are routed alike, and all but one start late.
         """
-        seed, count = trial.run.plan.seed, len(self._workload.calls)
-        steps = [step for one in trial.executions[:count] for step in one.steps if step.kind == START]
-        is_spread = len({step.instance for step in steps}) > 1
-        if not is_spread or seed in self._spread_seeds or self._has_background_work:
+        calls = trial.executions[: len(self._workload.calls)]
+        steps = [step for one in calls for step in one.steps if step.kind == START]
+        if len({step.instance for step in steps}) < 2 or self._has_background_work:
             return
-        self._spread_seeds.add(seed)
         gap_ms = SPREAD_GAP_MS + 2 * longest_function_ns(self._plain[0].run) // MILLISECONDS
         for _, *later in permutations(steps):
             delays = (Point("delay", "before", START, step.number, turn * gap_ms) for turn, step in enumerate(later, 1))
             points = tuple(sorted(delays, key=lambda point: point.number))
-            spread = self._trials.run(self._workload, Plan(seed, points), self._concurrent)
-            if spread.run.error is None and not spread.problem and _is_one_at_a_time(spread):
-                self._serial.append(spread)
-        self._apply_masks()
-
-    def _is_serializable(self, trial: Trial) -> bool:
-        facts = self._outcome(trial.facts).facts
-        return any(facts == outcome.facts for outcome in self._outcomes)
+            spread = self._run_spread(Plan(trial.run.plan.seed, points))
+            if not spread.failure and _is_one_at_a_time(spread):
+                self._serial[spread] = 0
 
     def _is_new(self, answer: Answer) -> bool:
         facts = self._outcome([answer.fact]).facts
         return answer.error not in _UNDECIDED and not any(facts <= outcome.facts for outcome in self._outcomes)
 
-    def _judge(self, trial: Trial, has_fault: bool) -> Verdict | None:
+    def _judge(self, trial: Trial) -> Verdict | None:
         if isinstance(trial.run.error, Hang):
-            return Verdict(HANG, trial, Difference(Counter(), Counter()), str(trial.run.error))
+            return Verdict(HANG, trial, detail=str(trial.run.error))
         if trial.problem:
             raise Uncheckable(trial.problem)
-        self._ignore_later_than(trial)
-        outcome = self._outcome(self._without_leftovers(trial) if has_fault else trial.facts)
+        self._update_outcomes(trial)
+        is_after_fault = has_fault(trial.run.plan)
+        outcome = self._outcome(self._without_leftovers(trial) if is_after_fault else trial.facts)
         candidates = [(self._difference(outcome.facts, serial.facts), serial) for serial in self._outcomes]
         gap, nearest = min(candidates, key=lambda pair: (pair[0].size, pair[1].links != outcome.links))
-        if trial.exit and not has_fault:  # after a fault, a server may exit in order to be restarted
+        if trial.exit and not is_after_fault:  # after one, a server may exit in order to be restarted
             return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}")
         if not gap.size and nearest.links == outcome.links:
             return self._misordered(trial) or self._skipped_ids(trial)
@@ -338,21 +318,20 @@ class Oracle:
             gap = self._difference(outcome.numbered, nearest.numbered)
         elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(trial, gap, nearest):
             return Verdict(REPEATED, trial, gap)
-        if has_fault and (repeated := self._repetition(trial, outcome)) is not None:
+        new_errors = [f"{one.error}: {one.value}" for one in trial.answers if one.error and self._is_new(one)]
+        is_single = len(self._workload.calls) == 1
+        may_be_repetition = is_after_fault and not (is_single and new_errors)
+        if may_be_repetition and (repeated := self._repetition(trial, outcome, is_single)) is not None:
             return Verdict(REPEATED, trial, repeated if repeated.size else gap)
-        for answer in trial.answers:
-            if answer.error and self._is_new(answer):
-                return Verdict(EXCEPTION, trial, gap, f"{answer.error}: {answer.value}")
+        if new_errors:
+            return Verdict(EXCEPTION, trial, gap, new_errors[0])
         if _has_failed_task(gap):
             raised = [one.result for one in trial.executions if one.outcome == "raised"]
             return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}" if trial.exit else "".join(raised[-1:]))
         # A paused call can race with its own redelivery.
-        can_race = len(self._workload.calls) > 1 or any(point.fault == "pause" for point in trial.run.plan.points)
-        is_lost = has_fault and _state(gap.missing) and not (can_race and _state(gap.extra))
+        can_race = not is_single or any(point.fault == "pause" for point in trial.run.plan.points)
+        is_lost = is_after_fault and _state(gap.missing) and not (can_race and _state(gap.extra))
         return Verdict(LOST if is_lost else RACE, trial, gap)
-
-    def _difference(self, actual: Counter[Fact], expected: Counter[Fact]) -> Difference:
-        return difference(actual, expected, self._places)
 
     def _has_reported_fault(self, trial: Trial, gap: Difference) -> bool:
         """Whether the server or PALM reported the fault as a final failure, so that nothing was lost in silence."""
@@ -363,14 +342,11 @@ class Oracle:
             or ("refuse" in faults and any(not one.error and self._is_new(one) for one in trial.first_answers))
         )
 
-    def _repetition(self, trial: Trial, outcome: Outcome) -> Difference | None:
+    def _repetition(self, trial: Trial, outcome: Outcome, is_single: bool) -> Difference | None:
         """If the only difference from a serial outcome is that something was done twice, return that difference.
 
         Each place must then hold at least what it holds after a serial order, or after one that repeats a call.
         """
-        is_single = len(self._workload.calls) == 1
-        if is_single and any(answer.error and self._is_new(answer) for answer in trial.answers):
-            return None
         gaps = sorted((self._difference(outcome.facts, one.facts) for one in self._outcomes), key=lambda gap: gap.size)
         for gap in gaps:
             has_same_state = not _state(gap.missing) and not _state(gap.extra)
@@ -390,13 +366,18 @@ class Oracle:
         """The serial runs in which a caller repeats its call, or in which a call or task is delivered twice."""
         calls = self._workload.calls
         orders = dict.fromkeys(order for call in calls for order in permutations((*calls, call)))
-        trials = [self._run_serially(order, Plan(0), self._in_order) for order in orders]
+        trials = [self._run_serially(order, Plan(0)) for order in orders]
         for order, plain in zip(self._orders, self._plain, strict=True):
             for step in plain.run.timeline.steps:
                 if step.kind == RETURN and step.execution in plain.executions:
                     plan = Plan(0, (Point("duplicate", "after", RETURN, step.number),))
-                    trials.append(self._run_serially(order, plan, self._in_order))
+                    trials.append(self._run_serially(order, plan))
         return [trial for trial in trials if trial.run.error is None]
+
+
+def has_fault(plan: Plan) -> bool:
+    """Whether a plan does more than change the timing."""
+    return any(point.fault != "delay" for point in plan.points)
 
 
 def _is_error(verdict: Verdict | None) -> bool:

@@ -18,6 +18,7 @@ _TIME = re.compile(
 )
 _WORD = re.compile(r"[\w-]{6,}(?:/\d+/\d+)?")
 """A word that is long enough to be an id, or a message's id. Shorter random values mask their whole field."""
+_BINARY = re.compile(r"\\x|\\u00")
 _FRACTION = re.compile(r"-?\d+(\.\d+|(\.\d+)?e[+-]\d+)")
 """A measurement such as a duration. Its digits are no id, because their number varies too."""
 
@@ -52,7 +53,7 @@ class Difference(NamedTuple):
 class Masks:
     """The parts of a workload's outcome that vary even without concurrency or faults."""
 
-    def __init__(self, twins: Collection[tuple[list[Fact], list[Fact]]]) -> None:
+    def __init__(self, twins: list[list[list[Fact]]]) -> None:
         """Each of `twins` holds the facts of two runs of the same serial order."""
         words = [(_words(one), _words(other)) for one, other in twins]
         self._stable = {word for one, other in words for word in one & other}
@@ -83,12 +84,10 @@ class Masks:
 
     def hides(self, fact: Fact) -> bool:
         """Whether a masked value may hold more than the part that varies, as a count that decays with time does."""
-        whole = [
-            name for name, text in fact.fields if not name or "\\x" in text or "\\u00" in text or _is_fraction(text)
-        ]
+        whole = [name for name, text in fact.fields if not name or _BINARY.search(text) or _is_fraction(text)]
         return fact.target in self._targets or any((fact.target, name) in self._fields for name in whole)
 
-    def _applied(self, twins: Collection[tuple[list[Fact], list[Fact]]]) -> list[tuple[Counter[Fact], Counter[Fact]]]:
+    def _applied(self, twins: list[list[list[Fact]]]) -> list[tuple[Counter[Fact], Counter[Fact]]]:
         return [(self.apply(one).facts, self.apply(other).facts) for one, other in twins]
 
     def _is_id(self, word: str) -> bool:

@@ -8,15 +8,17 @@ read does with an uncommitted write. Tables and keys are not compared, because a
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable
 from enum import Enum
 from functools import cache, lru_cache
-from itertools import combinations, pairwise, product
+from itertools import pairwise, product, starmap, takewhile
+from math import inf
+from typing import NamedTuple
 
 from palm.sim.timeline.model import START, Execution, Step
 from palm.testing.checker.trials import Trial
 from palm.testing.explorer.injector import MILLISECONDS
-from palm.testing.explorer.plan import Plan, Point
+from palm.testing.explorer.plan import Plan
 
 _STORES = frozenset({"sqlite", "postgres", "redis", "store"})
 """The kinds of step that cannot affect those of another of these kinds."""
@@ -29,78 +31,79 @@ Access = Enum("Access", "NONE READ UNCOMMITTED VISIBLE")
 """A step's effect on other calls. An uncommitted one takes locks, and a visible one changes data or releases locks."""
 
 
+class _Moment(NamedTuple):
+    """A fault, the call that it hits, and how many operations that call has made."""
+
+    fault: str
+    call: Hashable
+    position: int
+
+
+_NO_EFFECT = _Moment("", None, 0)
+
+
 class Repeats:
     """The runs that one workload has had. A run with two faults must be added after the one with only its first."""
 
     def __init__(self) -> None:
         self._trials: dict[Plan, Trial] = {}
-        self._covered: set[Hashable] = set()
-        self._key_of = cache(self._find_key)
+        self._covered: set[_Moment] = set()
+        self._moment_of = cache(self._find_moment)
 
     def add(self, trial: Trial) -> None:
         plan = trial.run.plan
         if _is_transparent(trial):
             self._trials[plan] = trial
-        if (key := self._key_of(plan)) is None or len(trial.run.injected) < len(plan.points):
-            return
-        self._covered.add(key)
-        (fault, call, position), held = key, trial.run.injected[-1]
-        if fault != "kill" and plan in self._trials and held.step.execution is not None:
-            equivalent = _equivalent_positions(trial, held.step.execution, position, held.until_ns)
-            self._covered.update((fault, call, other) for other in equivalent)
+        if plan.points and len(trial.run.injected) == len(plan.points) and (moment := self._moment_of(plan)):
+            self._covered.add(moment)
+            if moment.fault != "kill" and plan in self._trials:
+                self._covered.update(moment._replace(position=one) for one in _equivalent_to(moment.position, trial))
 
     def has(self, plan: Plan) -> bool:
         """Whether the run of a plan would be equivalent to one that was added."""
-        point = plan.points[-1]
-        for base, call, step in self._targets_of(plan):
-            if point.fault == "delay" and _is_never_overtaken(base, call, step, point):
-                return True
+        moment = self._moment_of(plan)
         # The search derives further delays from a run with a late start.
-        return point.kind != START and self._key_of(plan) in self._covered
+        return moment == _NO_EFFECT or (plan.points[-1].kind != START and moment in self._covered)
 
-    def _targets_of(self, plan: Plan) -> list[tuple[Trial, Execution, Step]]:
-        """Return the run without a plan's last fault, and the call and step that it would hit there, if known."""
-        base = self._trials.get(plan._replace(points=plan.points[:-1]))
-        moments = [(point.kind, point.number) for point in plan.points[-1:]]
-        steps = [(base, call, step) for call in base.executions for step in call.steps] if base else []
-        return [(trial, call, step) for trial, call, step in steps if (step.kind, step.number) in moments]
-
-    def _find_key(self, plan: Plan) -> tuple[str, Hashable, int] | None:
-        """Return a plan's last fault, its call, and how far that has come. Returns None if more than that matters."""
-        for base, call, step in self._targets_of(plan):
-            point = plan.points[-1]
-            # The calls that have ended before this one began are part of its name, because none can overtake it.
-            past = [one for one in base.executions if one.began_ns < call.began_ns and not _overlap(call, one)]
-            made, name = _made_before(call, step, point), tuple((one.message, one.payload) for one in (*past, call))
-            others = [other for other in base.executions if other is not call and _overlap(call, other)]
-            if point.fault == "kill" and not others:  # a crash undoes what is not visible yet
-                return point.fault, name, [_access_of(one) for one in made].count(Access.VISIBLE)
-            started = [one for other in others for one in other.effects if one.index < step.index]
-            if point.fault in ("delay", "pause") and all(_may_come_first(*pair) for pair in product(made, started)):
-                return point.fault, name, len(made)
+    def _find_moment(self, plan: Plan) -> _Moment | None:
+        """Return the moment of a plan's last fault, or None if more than that decides the outcome."""
+        point, base = plan.points[-1], self._trials.get(plan._replace(points=plan.points[:-1]))
+        calls = base.executions if base else []
+        steps = {(step.kind, step.number): step for call in calls for step in call.steps}
+        if (step := steps.get((point.kind, point.number))) is None or (call := step.execution) is None:
+            return None
+        made = [one for one in call.effects if one.index < step.index + (point.phase == "after")]
+        end_ns = (call.ended_ns or 0) + point.duration_ms * MILLISECONDS
+        is_alone = all(one is call or one.began_ns > end_ns or (one.ended_ns or inf) < step.at_ns for one in calls)
+        if point.fault == "delay" and (is_alone or 0 < len(made) == len(call.effects)):
+            return _NO_EFFECT
+        others = _overlapping(call, calls)
+        # The calls that have ended before this one began are part of its name, because none can overtake it.
+        name = tuple((one.message, one.payload) for one in calls[: calls.index(call) + 1] if one not in others)
+        if point.fault == "kill" and not others:  # a crash undoes what is not visible yet
+            return _Moment(point.fault, name, sum(_access_of(one) is Access.VISIBLE for one in made))
+        started = [one for other in others for one in other.effects if one.index < step.index]
+        if point.fault in ("delay", "pause") and all(starmap(_may_come_first, product(made, started))):
+            return _Moment(point.fault, name, len(made))
         return None
 
 
-def _equivalent_positions(trial: Trial, call: Execution, position: int, until_ns: int) -> Iterable[int]:
-    """Yield the other positions at which holding a call gives the same order as in a run that held it."""
-    others = [other for other in trial.executions if other is not call and _overlap(call, other)]
-    overtaking = [step for other in others for step in other.effects if step.is_done and step.done_ns <= until_ns]
-    steps = call.effects
+def _equivalent_to(position: int, trial: Trial) -> range:
+    """Return the positions at which holding a call gives the same order as in a run that held it at `position`."""
+    held = trial.run.injected[-1]
+    call = held.step.execution
+    assert call is not None, "only a call's steps have a moment"
+    others = (step for other in _overlapping(call, trial.executions) for step in other.effects)
+    overtaking = [step for step in others if step.is_done and step.done_ns <= held.until_ns]
+
+    def count_passable(steps: list[Step], *barriers: Access) -> int:
+        passable = (_access_of(one) not in barriers and all(_commute(one, two) for two in overtaking) for one in steps)
+        return sum(takewhile(bool, passable))
+
     # A call that waits for a lock must still wait, so no lock may be released later on, or not be taken yet earlier.
-    for direction, harmless in ((1, (Access.NONE, Access.READ, Access.UNCOMMITTED)), (-1, (Access.NONE, Access.READ))):
-        passed = steps[position:] if direction == 1 else steps[:position][::-1]
-        for distance, step in enumerate(passed, 1):
-            if _access_of(step) not in harmless or not all(_commute(step, other) for other in overtaking):
-                break
-            yield position + direction * distance
-
-
-def _is_never_overtaken(base: Trial, call: Execution, step: Step, point: Point) -> bool:
-    """Whether a delayed call has no operation left, or no other call would run before it has ended."""
-    end_ns = (call.ended_ns or 0) + point.duration_ms * MILLISECONDS
-    others = (other for other in base.executions if other is not call)
-    is_alone = all(other.began_ns > end_ns or (other.ended_ns or end_ns) < step.at_ns for other in others)
-    return is_alone or 0 < len(_made_before(call, step, point)) == len(call.effects)
+    earlier = count_passable(call.effects[:position][::-1], Access.VISIBLE, Access.UNCOMMITTED)
+    later = count_passable(call.effects[position:], Access.VISIBLE)
+    return range(position - earlier, position + later + 1)
 
 
 def _is_transparent(trial: Trial) -> bool:
@@ -108,7 +111,7 @@ def _is_transparent(trial: Trial) -> bool:
 
     They do not show a process's memory, nor the release of a lock when a file is closed.
     """
-    shares_memory = any(a.instance == b.instance and _overlap(a, b) for a, b in combinations(trial.executions, 2))
+    shares_memory = any(a.instance == b.instance for a in trial.executions for b in _overlapping(a, trial.executions))
     if shares_memory or trial.run.error or trial.has_background_steps or trial.run.timeline.is_full:
         return False
     pairs = (pair for call in trial.executions for pair in pairwise(call.effects))
@@ -153,9 +156,6 @@ def _access_of(step: Step) -> Access:
     return Access.UNCOMMITTED if stays_open and is_inside else Access.VISIBLE
 
 
-def _made_before(call: Execution, step: Step, point: Point) -> list[Step]:
-    return [one for one in call.effects if one.index < step.index + (point.phase == "after")]
-
-
-def _overlap(one: Execution, other: Execution) -> bool:
-    return all(a.ended_ns is None or b.began_ns < a.ended_ns for a, b in ((one, other), (other, one)))
+def _overlapping(call: Execution, calls: list[Execution]) -> list[Execution]:
+    others = (other for other in calls if other is not call)
+    return [one for one in others if one.began_ns < (call.ended_ns or inf) and call.began_ns < (one.ended_ns or inf)]

@@ -55,23 +55,23 @@ class RunFiles:
             shutil.copytree(root, saved / root.name, symlinks=True)
         return saved
 
-    def keep(self, saved: Path) -> None:
-        """Make every run start with these files."""
-        self._initial = saved
+    def keep(self, saved: Path | None = None) -> None:
+        """Make every run start with the files that were saved, or else with the present ones."""
+        self._initial = saved or self.save()
         self._is_kept_open.clear()
 
     def reset(self) -> None:
         """Restore the files. A database that is open is restored in place, or its connection would keep the old one."""
         databases = self._databases_in_use()
         kept = {f"{path}{suffix}" for path in databases for suffix in ("", "-wal", "-shm")}
+
+        def copy(source: str, target: str) -> None:
+            if target not in kept:
+                shutil.copy2(source, target)
+
         for root in (self.folder, self.temporary):
             _empty(root, kept)
-
-            def skipped(parent: str, names: list[str], root: Path = root) -> list[str]:
-                target = root / os.path.relpath(parent, self._initial / root.name)
-                return [name for name in names if str(target / name) in kept]
-
-            shutil.copytree(self._initial / root.name, root, symlinks=True, dirs_exist_ok=True, ignore=skipped)
+            shutil.copytree(self._initial / root.name, root, symlinks=True, dirs_exist_ok=True, copy_function=copy)
         for path in databases:
             _restore_database(path, self._initial / path.relative_to(self.folder.parent))
         os.chdir(self.folder)

@@ -11,7 +11,7 @@ import re
 import sqlite3
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -95,8 +95,7 @@ def row_id_of(database: sqlite3.Connection, table: str) -> str:
 
 def waiting_tasks(sim: Simulation) -> list[str]:
     """Return the names of the tasks that were enqueued, and of which none has ever started."""
-    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
-        rows = tx.execute("SELECT queue, payload, attempts FROM palm_tasks WHERE state != 'cancelled'")
+    rows = _query_journal(sim, "SELECT queue, payload, attempts FROM palm_tasks WHERE state != 'cancelled'")
     attempts = Counter[str]()
     for queue, payload, count in rows:
         route = parse_queue(queue).text
@@ -122,12 +121,9 @@ def _files(sim: Simulation) -> Iterator[Fact]:
             yield from _sqlite(path, [sql for step in sim.timeline.steps for sql, _ in step.statements])
         else:
             # In binary data, a time or a random number may happen to contain a line break.
-            lines = content.splitlines() if _is_text(content) else [content]
+            is_text = b"\0" not in content and content.decode(errors="ignore").encode() == content
+            lines = content.splitlines() if is_text else [content]
             yield from (Fact.of("file", file_name(path), parse(line)) for line in lines)
-
-
-def _is_text(content: bytes) -> bool:
-    return b"\0" not in content and content.decode(errors="ignore").encode() == content
 
 
 def _sqlite(path: Path, statements: list[str]) -> Iterator[Fact]:
@@ -175,12 +171,6 @@ def _redis(sim: Simulation) -> Iterator[Fact]:
 
 
 def _redis_items(execute: Callable[..., Any], key: bytes) -> list[Any]:
-    def pairs(reply: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
-        return zip(reply[::2], reply[1::2], strict=True)
-
-    def as_dict(reply: list[bytes]) -> dict[str, Any]:
-        return {str(parse(name)): parse(value) for name, value in pairs(reply)}
-
     match execute("TYPE", key):
         case b"string":
             return [parse(execute("GET", key))]
@@ -189,13 +179,18 @@ def _redis_items(execute: Callable[..., Any], key: bytes) -> list[Any]:
         case b"set":
             return [parse(item) for item in sorted(execute("SMEMBERS", key))]
         case b"hash":
-            return [{"field": name, "value": value} for name, value in as_dict(execute("HGETALL", key)).items()]
+            return [{"field": str(name), "value": value} for name, value in _pairs(execute("HGETALL", key))]
         case b"zset":
-            members = pairs(execute("ZRANGE", key, 0, -1, "WITHSCORES"))
-            return [{"member": parse(item), "score": float(score)} for item, score in members]
+            members = _pairs(execute("ZRANGE", key, 0, -1, "WITHSCORES"))
+            return [{"member": item, "score": float(score)} for item, score in members]
         case b"stream":
-            return [as_dict(fields) for _, fields in execute("XRANGE", key, "-", "+")]
+            return [{str(name): value for name, value in _pairs(one)} for _, one in execute("XRANGE", key, "-", "+")]
     return []
+
+
+def _pairs(reply: list[bytes]) -> Iterator[tuple[Any, Any]]:
+    values = map(parse, reply)
+    return zip(values, values, strict=True)
 
 
 def _store(sim: Simulation) -> Iterator[Fact]:
@@ -233,7 +228,11 @@ def _mail(sim: Simulation) -> Iterator[Fact]:
 
 
 def _tasks(sim: Simulation) -> Iterator[Fact]:
-    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
-        rows = tx.execute("SELECT server, state, payload FROM palm_tasks WHERE state IN ('scheduled', 'failed')")
-    for server, state, payload in rows:
+    sql = "SELECT server, state, payload FROM palm_tasks WHERE state IN ('scheduled', 'failed')"
+    for server, state, payload in _query_journal(sim, sql):
         yield Fact.of(TASK, server, {"state": state, "payload": parse(bytes(payload))})
+
+
+def _query_journal(sim: Simulation, sql: str) -> Sequence[Any]:
+    with closing(sim.journal) as journal, journal.transaction(read_only=True) as tx:
+        return tx.execute(sql)

@@ -8,9 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
 from typing import Any
 
-from palm.runtime.user_code.declarations.options import options_of
-from palm.runtime.user_code.declarations.type_hints import parameters_of
-from palm.testing.checker.arguments import name_of
+from palm.testing.checker.arguments import name_of, with_plausible_texts
 from palm.testing.checker.calls import Call, leaves
 from palm.testing.checker.constraints import alternatives
 from palm.testing.checker.state import Fact
@@ -29,14 +27,15 @@ def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
     """Yield calls with each value of a `Literal`, an enum or a union, with each optional parameter or field, and with
     each string that the function has compared an argument with.
     """
-    signature, payload = subject.signatures[call.function], call.payload
-    if options_of(signature.receiver).rpc:
-        hints = parameters_of(signature.receiver, call.function).hints
-        groups = [[{**payload, name: one} for one in alternatives(hints[name], payload.get(name))] for name in hints]
-        # The parameters take turns, so that a long enum cannot use up the runs.
-        yield from (Call.of(call.function, one) for one in chain(*zip_longest(*groups)) if one is not None)
+    payload, groups = call.payload, []
+    if parameters := subject.parameters.get(call.function):
+        for name, hint in parameters.hints.items():
+            groups.append([{**payload, name: one} for one in alternatives(hint, payload.get(name))])
     elif subject.takes_json(call.function):
-        yield from (Call.of(call.function, one) for one in alternatives(signature.payload.type, payload))
+        groups.append(alternatives(subject.signatures[call.function].payload.type, payload))
+    # The parameters take turns, so that a long enum cannot use up the runs.
+    payloads = (one for one in chain(*zip_longest(*groups)) if one is not None)
+    yield from (with_plausible_texts(subject, Call.of(call.function, one)) for one in payloads)
     for path, leaf in leaves(payload):
         yield from (call.replaced(path, one) for one in _compared_with(leaf, trial) if type(one) is type(leaf) is str)
 
@@ -50,12 +49,10 @@ def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough
     used = " ".join(f"{step.description} {step.statements}" for step in trial.effects)
     read = [text for fact in state if fact.place in used for name, text in fact.fields if not _KEY.fullmatch(name)]
     compared = [value for visits in trial.executed.values() for operands in visits.compared for value in operands]
+    others = [0, *compared, *map(json.loads, read)] if is_thorough else []
     for path, leaf in leaves(call.payload):
         if type(leaf) in (int, float) and not _KEY.fullmatch(name_of(path, "")):
-            values: list[Any] = [
-                *_compared_with(leaf, trial),
-                *([0, *compared, *map(json.loads, read)] if is_thorough else []),
-            ]
+            values = _compared_with(leaf, trial) + others
             numbers = (type(leaf)(one) for one in values if type(one) in (int, float) and abs(one) <= MAX_NUMBER)
             for number in [number for number in dict.fromkeys(numbers) if number != leaf][:MAX_NUMBERS]:
                 yield [call.replaced(path, number + distance) for distance in (0, 1, -1)]

@@ -10,6 +10,7 @@ from palm.payloads.codecs import is_json
 from palm.runtime.user_code.declarations.functions import default_function_names
 from palm.runtime.user_code.declarations.options import is_async_def, options_of
 from palm.runtime.user_code.declarations.signatures import signature_of
+from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.testing.checker.calls import Call
 from palm.testing.simulate import Simulation
 
@@ -32,6 +33,12 @@ class Subject:
             function: signature_of(getattr(blank, function), hooks, names_branches=kind.names_branches)
             for function in functions or default_function_names(blank)
         }
+        self.parameters = {
+            function: parameters_of(signature.receiver, function)
+            for function, signature in self.signatures.items()
+            if options_of(signature.receiver).rpc
+        }
+        """The named parameters of each `rpc` function. The other functions take one payload."""
 
     def require_function(self, function: str) -> None:
         if function not in self.signatures:
@@ -52,8 +59,7 @@ class Subject:
         return not options.process and (is_async_def(receiver) or (options.concurrency or 1) > 1)
 
     def takes_json(self, function: str) -> bool:
-        signature = self.signatures[function]
-        return options_of(signature.receiver).rpc or is_json(*signature.payload)
+        return function in self.parameters or is_json(*self.signatures[function].payload)
 
     def encode(self, call: Call) -> bytes:
         """Return the bytes to send. A function that takes text or bytes gets a string without its quotes."""

@@ -8,10 +8,10 @@ import inspect
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from itertools import zip_longest
 from math import inf
 from typing import Any, NamedTuple
@@ -68,15 +68,13 @@ class OutOfBudget(Exception):
 
 
 class Answer(NamedTuple):
-    """The result of a call, or the name and text of its exception.
-
-    `is_deliberate` says that the function rejected the call with its own `raise`, or gave up waiting for a lock.
-    """
+    """The result of a call, or the name and text of its exception."""
 
     call: Call
     value: Any = None
     error: str = ""
     is_deliberate: bool = False
+    """Whether the function rejected the call with its own `raise`, or gave up waiting for a lock."""
 
     @property
     def fact(self) -> Fact:
@@ -98,6 +96,7 @@ class Script:
         must_retry: Selects the answers after which the caller tries once more.
         advanced: A source of ids that issues huge ones.
         is_traced: Whether to record the code that runs, which is slow.
+        is_settling: Whether the run settles a suspicion, and so may exceed the CPU time, but not the number of runs.
         max_instructions: The limit for each traced function. With one, the run is an experiment that may be discarded.
     """
 
@@ -112,10 +111,11 @@ class Script:
     must_retry: Callable[[Answer], bool] = lambda answer: False
     advanced: IdSource | None = None
     is_traced: bool = field(default=False, compare=False)
+    is_settling: bool = field(default=False, compare=False)
     max_instructions: float = inf
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class Trial:
     """One run of a workload.
 
@@ -128,7 +128,7 @@ class Trial:
         problem: Why the run shows nothing about the server, such as a call that the simulator refused.
         executed: The code that the calls ran, if they were traced.
         files: The names of the files, including empty ones, of which `state` shows nothing.
-        waiting_tasks: The names of the tasks that never started.
+        waiting_tasks: The names of other servers' tasks that never started, in a serial run without faults.
         advances: The ids of the script's `advanced` source.
     """
 
@@ -146,6 +146,11 @@ class Trial:
     waiting_tasks: list[str] = field(default_factory=list)
     redis_urls: tuple[str, ...] = ()
     advances: list[Advance] = field(default_factory=list)
+
+    @property
+    def failure(self) -> str:
+        """The `problem`, or else the description of a hang."""
+        return self.problem or str(self.run.error or "")
 
     @property
     def effects(self) -> list[Step]:
@@ -170,22 +175,18 @@ class Trial:
 
 
 class Trials:
-    """Runs workloads of one server until the budget is spent.
-
-    Attributes:
-        evidence: For each function, what the runs that called no other function have shown.
-    """
+    """Runs workloads of one server until the budget is spent."""
 
     def __init__(self, subject: Subject, guard: Guard, budget_s: float, max_runs: int) -> None:
         self.subject = subject
         self.runs = 0
         self.before_run: Callable[[], object] = lambda: None
         self.evidence = {function: Evidence() for function in subject.signatures}
+        """For each function, what the runs that called no other function have shown."""
         self._guard = guard
-        self._is_settling = False
         self._budget_s, self.max_runs = budget_s, max_runs
         self._began_s = cpu_time_s()
-        self._serial: dict[tuple[Workload, Plan, Script], Trial] = {}
+        self._run_once = cache(self._run)
         self._enqueuing: set[str | None] = set()
         """The functions whose runs need Django's workers, and None if all runs do."""
         self._connections = SetupConnections()
@@ -203,22 +204,9 @@ class Trials:
     def spent_share(self) -> float:
         return max(self.spent_s / self._budget_s, self.runs / self.max_runs)
 
-    @contextmanager
-    def settling(self) -> Iterator[None]:
-        """Let the few runs that settle a suspicion exceed the CPU time, though not the number of runs."""
-        self._is_settling = True
-        try:
-            yield
-        finally:
-            self._is_settling = False
-
     def run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
-        """Raises OutOfBudget instead of starting a run that the budget does not allow."""
-        if not script.is_serial:
-            return self._run(workload, plan, script)
-        if (key := (workload, plan, script)) not in self._serial:
-            self._serial[key] = self._run(*key)
-        return self._serial[key]
+        """Make a run, unless it is a serial one that was made before. Raises OutOfBudget if it does not fit."""
+        return (self._run_once if script.is_serial else self._run)(workload, plan, script)
 
     def experiment(self, workload: Workload, usual: Trial) -> Trial | None:
         """Run a call whose arguments nobody has chosen. Returns None, and keeps no evidence of the run, if it fails or
@@ -231,13 +219,13 @@ class Trials:
             or len(trial.effects) > MAX_GROWTH * (len(usual.effects) + 5)
             or trial.span_ns > usual.span_ns + QUICK_WAIT_S * NANOSECONDS
         )
-        if is_exhausted or trial.problem or trial.run.error:
+        if is_exhausted or trial.failure:
             return None
-        self._add_evidence(workload.functions, trial, is_plain=True)
+        self._add_evidence(workload, trial)
         return trial
 
     def _run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
-        is_spent = self.runs >= self.max_runs if self._is_settling else self.spent_share >= 1
+        is_spent = self.runs >= self.max_runs if script.is_settling else self.spent_share >= 1
         if self.runs >= FREE_RUNS and is_spent:
             raise OutOfBudget
         self.before_run()
@@ -245,7 +233,7 @@ class Trials:
         while self._libraries.separate_used(trial.executed) or self._add_workers(workload, trial):
             trial = self._simulate(workload, plan, script)
         if script.max_instructions == inf:
-            self._add_evidence(workload.functions, trial, is_plain=script.is_serial and not plan.points)
+            self._add_evidence(workload, trial)
         self.runs += 1
         if self.runs <= FREE_RUNS:
             self._began_s = cpu_time_s()
@@ -268,9 +256,7 @@ class Trials:
     def _simulate(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         trial = Trial()
 
-        def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
-            if script.is_serial and not plan.points:  # the reference follows every affinity key, unlike the other runs
-                sim.cluster.world.affinity_uses = None
+        def body(sim: Simulation, fixtures: object) -> None:
             with self._guard.serving(sim):
                 try:
                     _Caller(self.subject, sim, trial, script).run(workload, plan, self._has_workers(workload))
@@ -284,8 +270,7 @@ class Trials:
         limits = Limits(MIN_HANG_CPU_S, 0 if self.runs >= FREE_RUNS else None, must_start=True)
         with self._libraries.watching():
             trial.run = run = runner.run(plan, limits)
-        unseen = [effect.text for effect in run.unseen if effect.is_external]
-        if unseen:
+        if unseen := [effect.text for effect in run.unseen if effect.is_external]:
             raise errors.HarnessError(f"stopped, because the server reached outside the simulation: {unseen[0]}")
         if run.error is not None and not isinstance(run.error, Hang):
             trial.problem = trial.problem or describe_error(run.error)
@@ -298,15 +283,13 @@ class Trials:
         ]
         return trial
 
-    def _add_evidence(self, functions: Sequence[str], trial: Trial, *, is_plain: bool) -> None:
-        # A task of the server itself that does not start in time is checked by direct calls.
-        waiting = [name for name in trial.waiting_tasks if is_plain and not self.subject.has_task(name)]
-        for evidence in [self.evidence[function] for function in functions]:
-            is_own = len(functions) == 1 or not evidence.executed
+    def _add_evidence(self, workload: Workload, trial: Trial) -> None:
+        for evidence in (self.evidence[function] for function in workload.functions):
+            is_own = len(workload.functions) == 1 or not evidence.executed
             evidence.add_code(trial.executed, is_own=is_own)
             if is_own:
                 evidence.add_steps(trial.effects)
-                evidence.gaps += [f"its task {name} did not run" for name in waiting]
+                evidence.gaps += [f"its task {name} did not run" for name in trial.waiting_tasks]
                 evidence.gaps += [effect.text for effect in trial.run.unseen]
 
 
@@ -331,11 +314,11 @@ class _Caller:
         self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
         self._client: AsyncClient
         self._process: Process | None = None
-        self._has_dropped_connection = False
 
     def run(self, workload: Workload, plan: Plan, has_workers: bool) -> None:
         sim, trial, script = self._sim, self._trial, self._script
-        self._has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
+        if is_plain := script.is_serial and not plan.points:
+            sim.cluster.world.affinity_uses = None  # the reference follows every affinity key, unlike the other runs
         injector, sim.timeline.injector = sim.timeline.injector, None  # only the workload's calls get faults
         self._start(has_workers)
         for call in workload.before:
@@ -343,7 +326,7 @@ class _Caller:
         offset_sequences(sim, 1_000_000 * (1 + plan.seed % 1000))
         if script.advanced is not None:
             trial.advances = advance(script.advanced, sim, self._subject.name)
-        waiting_before = waiting_tasks(sim) if script.is_serial else []
+        waiting_before = waiting_tasks(sim) if is_plain else []
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
         settles_last = script.defers_tasks or script.is_hurried
@@ -356,13 +339,15 @@ class _Caller:
                     trial.first_answers += self._call_all(calls, settles=not settles_last)
                 if settles_last:
                     self._settle()
-                trial.answers = [self._retried(answer) for answer in trial.first_answers]
+                trial.answers = [self._retried(answer, plan) for answer in trial.first_answers]
         finally:
             trial.executions = sim.timeline.executions[first:]
         trial.state = read_state(sim)
-        if script.is_serial:
+        if is_plain:
             trial.files = set(map(file_name, file_paths(sim)))
-            trial.waiting_tasks = [name for name in waiting_tasks(sim) if name not in waiting_before]
+            # A task of the server itself that does not start in time is checked by direct calls.
+            waiting = (name for name in waiting_tasks(sim) if not self._subject.has_task(name))
+            trial.waiting_tasks = [name for name in waiting if name not in waiting_before]
             servers = sim.services.redis.items()
             trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)
 
@@ -391,13 +376,14 @@ class _Caller:
         if not self._sim.instance(name).is_up:  # a child process is replaced by its parent
             self._sim.restart(name)
 
-    def _retried(self, answer: Answer) -> Answer:
+    def _retried(self, answer: Answer, plan: Plan) -> Answer:
         if not self._script.must_retry(answer):
             return answer
         if self._script.is_patient and self._is_idle_for(PATIENT_WAIT_S):  # or the wait could not be skipped
             self._sim.run(LONGEST_WAIT_S)
         [retried] = self._call_all([answer.call])
-        if retried.error and _CLOSED_CONNECTION.search(retried.value) and self._has_dropped_connection:
+        has_dropped_connection = any(point.fault in ("refuse", "lose-reply") for point in plan.points)
+        if has_dropped_connection and retried.error and _CLOSED_CONNECTION.search(retried.value):
             # This would hide what the retry does on a working instance.
             self._trial.stale_connection = f"{retried.error}: {retried.value}"
             for instance in list(self._sim.cluster.instances[self._subject.name]):

@@ -41,6 +41,9 @@ _FRAMEWORK_TABLE = re.compile(
     r"(django|alembic|celery|flyway|yoyo|aerich)(_\w*)?|auth_permission|auth_\w+_permissions|_?(schema_)?migrations?"
 )
 
+State = tuple[Call, ...]
+"""The calls that create a state."""
+
 
 class Case(NamedTuple):
     """A call in a state, and its serial run.
@@ -50,7 +53,7 @@ class Case(NamedTuple):
         is_steered: Whether it came from changing an argument of another case.
     """
 
-    before: tuple[Call, ...]
+    before: State
     call: Call
     trial: Trial
     known: list[Known]
@@ -64,6 +67,10 @@ class Case(NamedTuple):
         outcomes = {execution.message: execution.outcome for execution in self.trial.executions if is_task(execution)}
         return bool(self.trial.answers[0].error) or "raised" in outcomes.values()
 
+    def beside(self, *others: Call) -> Workload:
+        """Return the workload in which the call runs concurrently with some others."""
+        return Workload(self.before, tuple(sorted((self.call, *others))))
+
 
 class Ranked(NamedTuple):
     """A workload, and whether to inject faults or only change the timing. Lower ranks are explored first."""
@@ -72,11 +79,7 @@ class Ranked(NamedTuple):
     workload: Workload
     has_faults: bool
     is_optional: bool = False
-
-    @property
-    def is_required(self) -> bool:
-        """Whether its functions are not checked without it: it races two calls, or injects faults into one."""
-        return not self.is_optional and len(self.workload.calls) <= (1 if self.has_faults else 2)
+    """Whether its functions count as checked without it."""
 
 
 class Workloads:
@@ -87,10 +90,10 @@ class Workloads:
         problems: For each function, the first reason why a call of it failed.
         callers: For each function that other functions enqueue, those functions. It is checked through them.
         generated: The simplest call of each function that has no examples.
-        states: The states in which the functions have yet to be tried, as the calls that create them.
+        states: The states in which the functions have yet to be tried.
     """
 
-    def __init__(self, trials: Trials, before: tuple[Call, ...], examples: Sequence[Call]) -> None:
+    def __init__(self, trials: Trials, before: State, examples: Sequence[Call]) -> None:
         self.cases: list[Case] = []
         self.problems: dict[str, str] = {}
         self.callers: dict[str, set[str]] = {}
@@ -100,7 +103,7 @@ class Workloads:
         self._reached: set[Hashable] = set()
         """For each function, its paths, the arcs of the user's code, and the sets of fields that it has updated."""
         self._experiments = Counter[str]()
-        self._spare_states: list[tuple[Call, ...]] = []
+        self._spare_states: list[State] = []
         """The states that differ from others only in values, such as a status. Unreached writes may need them."""
         self._next_spares = islice(self._spare_states, MAX_SPARE_STATES)
         self._is_valid = partial(arguments.is_valid, trials.subject)
@@ -111,8 +114,8 @@ class Workloads:
             except BadRequest as error:
                 self.problems[function] = str(error)
         start = self._run(before, [])
-        if start.problem or start.run.error:
-            raise BadRequest(start.problem or str(start.run.error))
+        if start.failure:
+            raise BadRequest(start.failure)
         for answer in start.before:
             if answer.error:
                 raise BadRequest(f"--before {answer.call} raised {answer.error}: {answer.value}")
@@ -129,6 +132,9 @@ class Workloads:
     def has_tried_near_states(self) -> bool:
         """Whether all functions have been tried in each state that one call can create."""
         return not self.states or len(self.states[0]) > len(self._before) + 1
+
+    def cases_of(self, function: str) -> list[Case]:
+        return [case for case in self.cases if case.call.function == function]
 
     def probe_next_state(self) -> None:
         """Try all functions in one more state."""
@@ -159,27 +165,26 @@ class Workloads:
             seen[function] += 1
             yield from self._on_one_instance(case, rank + 0.5, is_optional=seen[function] > 1 and case.rival is None)
             if case.rival is not None:
-                yield Ranked(0, Workload(case.before, (call, case.rival)), False)
+                yield Ranked(0, case.beside(case.rival), False)
                 continue
             # A call that only reads gives the same result however it overlaps with an equal one.
-            writes = any(step.writes and is_about_data(step) for step in case.trial.effects)
-            is_optional = seen[function] > 1 and not writes and not case.changes_state
-            yield Ranked(rank, Workload(case.before, (call, call)), False, is_optional)
+            writes = case.changes_state or any(step.writes and is_about_data(step) for step in case.trial.effects)
+            is_optional = seen[function] > 1 and not writes
+            yield Ranked(rank, case.beside(call), False, is_optional)
             if case.trial.effects:
-                yield Ranked(rank, Workload(case.before, (call,)), True, is_optional)
+                yield Ranked(rank, case.beside(), True, is_optional)
             if case.changes_state:
-                yield Ranked(rank + 3, Workload(case.before, (call, call)), True)
-                yield Ranked(rank + 5, Workload(case.before, (call, call, call)), False)
+                yield Ranked(rank + 3, case.beside(call), True, is_optional=True)
+                yield Ranked(rank + 5, case.beside(call, call), False, is_optional=True)
                 for partner in self._partners(case):
-                    workload = Workload(case.before, tuple(sorted((call, partner))))
-                    yield Ranked(rank + (0.5 if partner.function == function else 0.25), workload, False)
-                    yield Ranked(rank + 4, workload, True)
+                    yield Ranked(rank + (0.5 if partner.function == function else 0.25), case.beside(partner), False)
+                    yield Ranked(rank + 4, case.beside(partner), True, is_optional=True)
                     if partner.function != function:
-                        yield Ranked(rank + 5, Workload(case.before, tuple(sorted((call, call, partner)))), False)
+                        yield Ranked(rank + 5, case.beside(call, partner), False, is_optional=True)
             elif writes:
                 # The call writes what is there already, but another function may see it half done.
-                for partner in (other for other in self._partners(case) if other.function != function):
-                    yield Ranked(rank + 0.25, Workload(case.before, tuple(sorted((call, partner)))), False)
+                partners = (other for other in self._partners(case) if other.function != function)
+                yield from (Ranked(rank + 0.25, case.beside(partner), False) for partner in partners)
 
     def _on_one_instance(self, case: Case, rank: float, *, is_optional: bool) -> Iterator[Ranked]:
         """Yield the races in an instance's memory. No step shows what it holds, so any two functions may share it."""
@@ -189,10 +194,10 @@ class Workloads:
         # The last variant differs in all arguments, so it shows any value that one call takes from the other.
         required = [case.rival or call, *arguments.rivals(call, case.known, self._is_valid)[-1:]]
         for rival in dict.fromkeys([*required, *self._other_calls(case, set(self._trials.subject.signatures))]):
-            workload = Workload(case.before, tuple(sorted((call, rival))), shares_instance=True)
+            workload = case.beside(rival)._replace(shares_instance=True)
             yield Ranked(rank, workload, False, is_optional or rival not in required)
 
-    def _run(self, before: tuple[Call, ...], calls: Sequence[Call], instances: int = 2) -> Trial:
+    def _run(self, before: State, calls: Sequence[Call], instances: int = 2) -> Trial:
         script = Script(is_serial=True, is_traced=True, instances=instances)
         return self._trials.run(Workload(before, tuple(calls)), Plan(0), script)
 
@@ -201,14 +206,13 @@ class Workloads:
         active = {case.call.function for case in self.cases if case.changes_state} | self.callers.keys()
         return [call for function, call in self.generated.items() if function not in active]
 
-    def _probe_state(self, before: tuple[Call, ...], base: Trial) -> list[Case]:
-        if base.problem or base.run.error:
+    def _probe_state(self, before: State, base: Trial) -> list[Case]:
+        if base.failure:
             return []
-        answers = list(enumerate(base.before))[::-1]
-        returned = [
-            one for n, answer in answers for one in known_in(answer.value, answer.call.function, result_index=n)
-        ]
-        passed = [one for _, answer in answers for one in known_in(answer.call.payload)]
+        returned, passed = list[Known](), list[Known]()
+        for index, answer in reversed(list(enumerate(base.before))):
+            returned += known_in(answer.value, answer.call.function, result_index=index)
+            passed += known_in(answer.call.payload)
         # A number that a call returned, such as a balance, is rarely an argument, unless it is an id.
         known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *self._rows]
         calls = list(self._examples)
@@ -221,8 +225,8 @@ class Workloads:
         for call in dict.fromkeys(calls):
             if call.function not in self.callers and (call in self._examples or self._is_valid(call)):
                 trial = self._run(before, [call])
-                if trial.problem or trial.run.error:
-                    self._trials.evidence[call.function].gaps.append(trial.problem or str(trial.run.error))
+                if trial.failure:
+                    self._trials.evidence[call.function].gaps.append(trial.failure)
                 else:
                     probed.append(self._keep_if_new(Case(before, call, trial, known), base))
         for function in (function for function in self.generated if function not in self.callers):
@@ -243,15 +247,16 @@ class Workloads:
             experiment = partial(self._experiment, parent, base, tried)
             paths = {path for path, _ in leaves(parent.call.payload)}
             for call in steering.with_choices(subject, parent.call, parent.trial):
-                experiment(call := arguments.with_plausible_texts(subject, call))
+                experiment(call)
                 experiment(arguments.bound(call, parent.known, self._is_valid, kept=paths))
             for calls in steering.with_numbers(parent.call, parent.trial, base.state, is_thorough=is_uncovered):
                 group = list(filter(None, map(experiment, calls)))
                 # Two calls that each just fit a limit, such as the whole balance, must not both succeed.
                 if len({_arcs_of(case) for case in group}) > 1:
                     self.cases += [case._replace(rival=case.call) for case in group if case.changes_state][:1]
-            new = {case.call: case for case in self.cases[found:] if not case.has_failed}
-            parents += [case for call, case in new.items() if all(call != other.call for other in parents)]
+            for case in self.cases[found:]:
+                if not case.has_failed and all(case.call != other.call for other in parents):
+                    parents.append(case)
 
     def _experiment(self, parent: Case, base: Trial, tried: dict[Call, Case], call: Call) -> Case | None:
         """Run a changed call, unless that is pointless, and keep it if it reaches something new."""
@@ -294,9 +299,8 @@ class Workloads:
 
     def _call_before(self, case: Case) -> list[Call]:
         """Return the call of the same function that was kept last in a case's state and changes it, if there is one."""
-        earlier = takewhile(lambda other: other.trial is not case.trial, self.cases)
-        same = (other for other in earlier if (other.before, other.call.function) == (case.before, case.call.function))
-        return [other.call for other in same if other.changes_state][-1:]
+        earlier = takewhile(lambda other: other.trial is not case.trial, self.cases_of(case.call.function))
+        return [other.call for other in earlier if other.before == case.before and other.changes_state][-1:]
 
     def _probe_limit(self, case: Case, instances: int) -> None:
         """Repeat a call until its path or its constant answer changes, and add the case in which one place is left."""
@@ -331,12 +335,10 @@ class Workloads:
         known = [*known_in(case.call.payload), *case.known]
         yield from (call for call in self._examples if call.function in functions and call != case.call)
         for function in sorted(functions & self.generated.keys() - {case.call.function}):
-            probed = [other for other in self.cases if (other.before, other.call.function) == (case.before, function)]
-            plain = [other.call for other in probed if not other.is_steered and other.rival is None]
-            steered = [other.call for other in probed if other.is_steered and other.changes_state and not other.rival]
-            yield from dict.fromkeys(
-                [arguments.bound(self.generated[function], known, self._is_valid), *plain[-1:], *steered]
-            )
+            probed = [other for other in self.cases_of(function) if other.before == case.before and not other.rival]
+            yield arguments.bound(self.generated[function], known, self._is_valid)
+            yield from [other.call for other in probed if not other.is_steered][-1:]
+            yield from (other.call for other in probed if other.is_steered and other.changes_state)
 
 
 def _arcs_of(case: Case) -> frozenset[Hashable]:

@@ -25,18 +25,16 @@ _TABLES = (dict, list, tuple, set, frozenset, sqlite3.Row)
 
 
 class Referent(NamedTuple):
-    """A traced function that a node calls or can select, or else the module of what it calls.
+    """A traced function that a node calls or can select, or else the module of what it calls."""
 
-    `is_method` says that the node selects only the function's class or object.
-    """
-
-    node: ast.AST
+    node: ast.expr
     target: CodeType | str
     is_method: bool = False
+    """Whether the node selects only the function's class or object."""
 
 
 def referents_in(code: CodeType, variables: Mapping[str, Any]) -> Iterator[Referent]:
-    nodes = list(nodes_in(code))
+    nodes = [node for node in nodes_in(code) if isinstance(node, ast.expr)]
     callees, owners = set(map(callee_of, nodes)), {node.value for node in nodes if isinstance(node, ast.Attribute)}
     for node in nodes:
         value = look_up(dotted_name(node), variables)
@@ -91,14 +89,9 @@ def _called_by(name: str, variables: Mapping[str, Any]) -> list[CodeType] | list
         return functions
     if type(owner) is ModuleType:  # the simulator may have replaced the function
         return [owner.__name__]
-    is_named = type(value) in (FunctionType, BuiltinFunctionType, MethodType) or _is_class(value)
-    return [
-        str(
-            (
-                value if is_named else owner if _is_class(owner) else type(value if owner is _MISSING else owner)
-            ).__module__
-        )
-    ]
+    if type(value) in (FunctionType, BuiltinFunctionType, MethodType) or _is_class(value):
+        return [str(value.__module__)]
+    return [str(_class_of(value if owner is _MISSING else owner).__module__)]
 
 
 def _items_in(value: Any, depth: int) -> list[Any]:
@@ -121,10 +114,14 @@ def _functions_of(value: Any) -> list[CodeType]:
 
 def _methods_of(holder: Any) -> list[CodeType]:
     """Return the traced functions of a module, class or object."""
-    holders = [holder] if type(holder) is ModuleType else (holder if _is_class(holder) else type(holder)).__mro__
+    holders = [holder] if type(holder) is ModuleType else _class_of(holder).__mro__
     own = (one for one in reversed(holders) if getattr(one, "__module__", "") != "builtins")
     members = {name: value for one in own for name, value in list(vars(one).items())}
     return [code for value in members.values() for code in _functions_of(value)]
+
+
+def _class_of(value: Any) -> Any:
+    return value if _is_class(value) else type(value)
 
 
 def _is_class(value: Any) -> bool:

@@ -95,9 +95,8 @@ class Writes:
         if named and (is_own or not (name in _PLAIN_NAMES or (is_write and (is_handle or is_user_file(file))))):
             return any(self.function(definition, home, seen) for definition, home in named)
         is_plain = name in _PLAIN_NAMES or name[:1].isupper() or any(map(_is_passive, owners[:1]))
-        return is_write or (
-            is_user_file(file) and (not is_plain or (is_handle and bool(_ALSO_ON_CONTAINERS.fullmatch(name))))
-        )
+        is_ambiguous = is_handle and bool(_ALSO_ON_CONTAINERS.fullmatch(name))
+        return is_write or (is_user_file(file) and (is_ambiguous or not is_plain))
 
 
 def _is_passive(module: str) -> bool:
