@@ -7,14 +7,12 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code.patching.imports import Imports
 from palm.sim.user_code.sandbox import set_permanently
-
-if TYPE_CHECKING:
-    from palm.testing.checker.guard import Guard
+from palm.testing.checker.guard import Guard
 
 REFUSED = {
     "MySQLdb._mysql": ("connect", "connection"),

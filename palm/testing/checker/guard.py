@@ -30,7 +30,6 @@ from palm.sim.user_code.filesystem.files import path_in_folder
 from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker import run_files
-from palm.testing.checker.drivers import patch_drivers
 from palm.testing.simulate import Simulation
 
 _NETWORK_EVENTS = {
@@ -93,7 +92,6 @@ class Guard:
         sqlite3.connect = sqlite3.dbapi2.connect = self._connect_sqlite  # type: ignore[assignment]  # same arguments
         # multiprocessing starts its processes without an audit event.
         _posixsubprocess.fork_exec = lambda *args: self.refuse("start a process")
-        patch_drivers(self)
         sys.addaudithook(self._on_event)
 
     @contextmanager
