@@ -29,15 +29,15 @@ from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLe
 
 
 def add_arguments(parser: CommandParser) -> None:
-    subcommands = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
+    subcommands = parser.add_subparsers(dest="action", metavar="ls|show|replay|purge", required=True)
     ls = subcommands.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
-    ls.set_defaults(action=_ls)
+
     show = subcommands.add_parser("show", help="show a dead letter's route, cause, headers and payload")
     show.add_argument("id", type=int, help="ID from `palm dlq ls`")
     show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
-    show.set_defaults(action=_show)
+
     replay = subcommands.add_parser(
         "replay", help="resend dead letters, print the results and remove those that succeed"
     )
@@ -47,11 +47,10 @@ def add_arguments(parser: CommandParser) -> None:
     add_wait_option(replay)
     add_client_options(replay)
     _add_location_options(replay)
-    replay.set_defaults(action=_replay)
+
     purge = subcommands.add_parser("purge", help="delete dead letters")
     _add_selection_arguments(purge)
     _add_store_options(purge)
-    purge.set_defaults(action=_purge)
 
 
 def _add_store_options(parser: argparse.ArgumentParser) -> None:
@@ -71,8 +70,8 @@ def _add_selection_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    code: int = args.action(args)
-    return code
+    actions = {"ls": _ls, "show": _show, "replay": _replay, "purge": _purge}
+    return actions[args.action](args)
 
 
 def _store(args: argparse.Namespace) -> DeadLetterStore:
@@ -139,6 +138,7 @@ class _ReplayTotals(NamedTuple):
     replaced by a new one that records the latest failure.
     """
     failed: dict[int, str]
+    results: list[dict[str, str]]
 
 
 def _replay(args: argparse.Namespace) -> int:
@@ -146,30 +146,25 @@ def _replay(args: argparse.Namespace) -> int:
     routes: dict[str, list[StoredDeadLetter]] = {}
     for stored in _selected_letters(args):
         routes.setdefault(json.dumps([route_as_json(stored.letter.route), stored.headers]), []).append(stored)
-    total = _ReplayTotals([], [], {})
-    results: list[dict[str, str]] = []
+    total = _ReplayTotals([], [], {}, [])
     with open_client(args, wait=args.wait) as client:
         for letters in routes.values():
             try:
-                _replay_route(client, letters, args, total, results)
+                _replay_route(client, letters, args, total)
             finally:
                 _store(args).remove(total.delivered + total.dead_again)
     if args.json:
-        print(json.dumps(total._asdict() | {"results": results}))
+        print(json.dumps(total._asdict()))
     else:
         for number, text in total.failed.items():
             print_notice("dlq", f"{number}: {text}")
-        delivered, dead, failed = map(len, total)
+        delivered, dead, failed, _ = map(len, total)
         print_notice("dlq", f"{delivered} delivered, {dead} dead-lettered again, {failed} failed and kept")
     return 0 if not (total.dead_again or total.failed) else 1
 
 
 def _replay_route(
-    client: Client,
-    letters: list[StoredDeadLetter],
-    args: argparse.Namespace,
-    total: _ReplayTotals,
-    results: list[dict[str, str]],
+    client: Client, letters: list[StoredDeadLetter], args: argparse.Namespace, total: _ReplayTotals
 ) -> None:
     """Replay dead letters that have the same route and headers as one job.
 
@@ -186,7 +181,7 @@ def _replay_route(
         elif isinstance(result, PalmError):
             raise result
         elif args.json:
-            results.append(as_json(result))
+            total.results.append(as_json(result))
         else:
             sys.stdout.buffer.write((escape_payload(result) if sys.stdout.isatty() else result) + b"\n")
     sys.stdout.buffer.flush()

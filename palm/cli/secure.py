@@ -139,13 +139,17 @@ def _show_revocation(revocation: Revocation, args: argparse.Namespace) -> None:
 
 def _roles(args: argparse.Namespace) -> int:
     environment = {**os.environ, "ETCDCTL_API": "3"}
-    for option, value in (("CACERT", args.ca), ("CERT", args.cert), ("KEY", args.key), ("USER", args.user)):
+    for option, value in (
+        ("ENDPOINTS", ",".join(endpoints(args))),
+        ("CACERT", args.ca),
+        ("CERT", args.cert),
+        ("KEY", args.key),
+        ("USER", args.user),
+    ):
         if value:
             environment[f"ETCDCTL_{option}"] = value
     if args.user:
         environment["ETCDCTL_PASSWORD"] = password()
-    if endpoints(args):
-        environment["ETCDCTL_ENDPOINTS"] = ",".join(endpoints(args))
     for role in roles(args.namespace, args.server):
         for command in commands(args.namespace, role):
             print(shlex.join(["etcdctl", *command]), flush=True)

@@ -38,8 +38,7 @@ def run_on_real_processes(
     if args.trace and (args.compare or len(tasks) > 1):
         raise ScenarioError("--trace can record only one real run: give one file and one seed, without --compare")
     if args.trace:
-        with open(args.trace, "wb"):
-            pass  # truncate the file, because the processes of the run append to it
+        Path(args.trace).write_bytes(b"")  # truncate the file, because the processes of the run append to it
     codes = []
     for task in tasks:
         scenario = scenarios[task.path]
@@ -87,7 +86,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     print_text(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_option(args.scale)}")
     print_text(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
     if real.unsupported:
-        _show_unsupported(real)
+        _show_omissions(real)
         return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
     width = max(len(check) for check, _, _ in checks)
     for check, sim_check, real_check in checks:
@@ -101,7 +100,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
         relative_error = "" if pair.relative_error is None else f"{pair.relative_error:+.0%}"
         simulated, measured = _format_measurement(pair.sim, pair.unit), _format_measurement(pair.real, pair.unit)
         print_text(f"{pair.name:<{width}}  {simulated:>12}  {measured:>12}  {relative_error}")
-    _show_skipped(real)
+    _show_omissions(real)
     print_text(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
     return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
 
@@ -111,30 +110,27 @@ def _show(result: RealResult, path: str, scale: float) -> None:
 
     print_text(f"palm simulate {path} --seed {result.seed} --world real{_scale_option(scale)}")
     print_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
+    _show_omissions(result)
     if result.unsupported:
-        _show_unsupported(result)
         return
-    _show_skipped(result)
     print_text(f"ledger  {result.ledger}")
     print_text(
         f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s including startup"
     )
 
 
-def _show_unsupported(result: RealResult) -> None:
-    """Print the scenario steps that work only in the simulator and cannot be performed on real processes.
+def _show_omissions(result: RealResult) -> None:
+    """Print the parts of the scenario that were not performed on real processes.
 
-    A scenario with such steps is not run at all, because skipping the steps would change what it tests.
+    A scenario with unsupported steps is not run at all, because skipping the steps would change what it tests.
     """
-    for step in result.unsupported:
-        print_text(f"not supported on real processes  {step}")
-
-
-def _show_skipped(result: RealResult) -> None:
-    for step in result.skipped:
-        print_text(f"skipped  {step}")
-    for step in result.refused:
-        print_text(f"refused  {step}")
+    for label, steps in (
+        ("not supported on real processes", result.unsupported),
+        ("skipped", result.skipped),
+        ("refused", result.refused),
+    ):
+        for step in steps:
+            print_text(f"{label}  {step}")
 
 
 def _as_json(result: RealResult) -> dict[str, Any]:

@@ -6,12 +6,24 @@ import argparse
 import json
 import os
 import sys
+from typing import Any
 
 from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client
 from palm.cli.options import name, seconds
 from palm.cli.output import escape_for_terminal, print_notice, write_payload
 from palm.cli.parser import CommandParser
 from palm.messaging.store.handles import Change, Store, StoreSession
+
+_ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
+    # A key is stored as `at`, because --key already uses the name `key`.
+    "key": ("at", {"metavar": "KEY", "help": "key in the store"}),
+    "key?": ("at", {"metavar": "KEY", "nargs": "?", "help": "key to write (default: a generated key)"}),
+    "prefix?": ("prefix", {"nargs": "?", "default": "", "help": "key prefix (default: all keys)"}),
+    "value": ("value", {"help": "value to write; '-' reads it from stdin"}),
+    "expected": ("expected", {"help": "value that the key must have now"}),
+    "amount?": ("amount", {"nargs": "?", "type": int, "default": 1, "help": "integer to add (default: 1)"}),
+    "ttl": ("--ttl", {"type": seconds, "metavar": "S", "help": "delete the key after this many seconds"}),
+}
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -37,26 +49,8 @@ def add_arguments(parser: CommandParser) -> None:
         subparser = subcommands.add_parser(operation, help=summary, description=summary)
         subparser.accepts_free_text = True
         for argument in arguments:
-            if argument == "value":
-                subparser.add_argument("value", help="value to write; '-' reads it from stdin")
-            elif argument == "expected":
-                subparser.add_argument("expected", help="value that the key must have now")
-            elif argument == "amount?":
-                subparser.add_argument("amount", nargs="?", type=int, default=1, help="integer to add (default: 1)")
-            elif argument == "ttl":
-                subparser.add_argument(
-                    "--ttl", type=seconds, metavar="S", help="delete the key after this many seconds"
-                )
-            elif argument == "key?":
-                subparser.add_argument(
-                    "at", metavar="KEY", nargs="?", default=None, help="key to write (default: a generated key)"
-                )
-            elif argument == "prefix?":
-                subparser.add_argument("prefix", nargs="?", default="", help="key prefix (default: all keys)")
-            else:
-                subparser.add_argument(
-                    "at", metavar="KEY", help="key in the store"
-                )  # --key already uses the name `key`
+            flag, options = _ARGUMENTS[argument]
+            subparser.add_argument(flag, **options)
         subparser.add_argument(
             "--session",
             type=name,

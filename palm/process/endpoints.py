@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import closing, suppress
+from contextlib import aclosing, closing, suppress
 from ipaddress import ip_address
 
 from palm.errors import RegistryRefused, RegistryUnavailable
@@ -16,15 +16,15 @@ READ_BYTES = 4096
 
 
 def split(endpoint: str) -> tuple[str, int]:
-    """Return the host and port of an endpoint of the form `[http[s]://]host:port`."""
+    """Return the host and port of an endpoint of the form `[scheme://]host:port`."""
     host, _, port = endpoint.rpartition("://")[2].rpartition(":")
     return host.strip("[]"), int(port)
 
 
-def is_listening(endpoint: str) -> bool:
+def is_listening(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
     """Whether the endpoint accepts TCP connections."""
     try:
-        socket.create_connection(split(endpoint), PROBE_TIMEOUT_S).close()
+        socket.create_connection(split(endpoint), timeout_s).close()
     except OSError:
         return False
     return True
@@ -61,12 +61,10 @@ async def reachable_ip(settings: EtcdSettings) -> str:
     if not ip_address(ip).is_loopback:
         return ip
     for url in await _advertised_urls(settings):
-        try:
+        with suppress(OSError, ValueError):  # the name does not resolve on this machine
             advertised_ip = await local_ip_towards(url)
-        except (OSError, ValueError):
-            continue  # the name does not resolve on this machine
-        if not ip_address(advertised_ip).is_loopback:
-            return advertised_ip
+            if not ip_address(advertised_ip).is_loopback:
+                return advertised_ip
     return ip
 
 
@@ -74,13 +72,11 @@ async def _advertised_urls(settings: EtcdSettings) -> list[str]:
     """Return the URLs that etcd's members advertise to clients; empty if etcd will not list its members."""
     from palm.net.etcd.registry import EtcdRegistry  # loads grpc
 
-    registry = EtcdRegistry(settings)
     try:
-        return await registry.client_urls()
+        async with aclosing(EtcdRegistry(settings)) as registry:
+            return await registry.client_urls()
     except RegistryRefused:
         return []
-    finally:
-        await registry.aclose()
 
 
 async def local_ip_towards(endpoint: str) -> str:

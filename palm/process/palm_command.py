@@ -51,8 +51,7 @@ Child = subprocess.Popen[bytes]
 def stop(children: list[Child]) -> None:
     """Ask all children to exit, wait for them, and kill those that take too long."""
     for child in children:
-        if child.poll() is None:
-            child.send_signal(signal.SIGTERM)
+        child.send_signal(signal.SIGTERM)  # does nothing if it has exited
     for child in children:
         try:
             child.wait(STOP_TIMEOUT_S)
