@@ -19,6 +19,8 @@ IN_USE_S = 60.0
 MIN_QUEUE_LENGTH = 0.5
 """A function counts as a bottleneck if at least this many messages wait for it on average."""
 
+_IDLE = FunctionRate("", "", in_flight=0, rate=None, errors=None, queue_ms=None, p50_ms=None, p99_ms=None)
+
 
 def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> dict[str, Any]:
     """Return the graph's `nodes` and `edges` as JSON values.
@@ -28,9 +30,9 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     """
     routes = list(dict.fromkeys([*(running.job.route for running in jobs), *totals.recent_routes(IN_USE_S)]))
     routes = [route for route in routes[:MAX_ROUTES] if stages_in(route)]
-    rates = {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
     backlog = observation.backlog()
     stages = list(dict.fromkeys(stage for route in routes for stage in stages_in(route)))
+    rates = dict.fromkeys(stages, _IDLE) | {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
     instances = Counter(
         stage
         for status in observation.instances
@@ -76,11 +78,11 @@ def _bottleneck(
     """
     if not all(instances[stage] for stage in stages):
         return None
-    longest_queue = max(stages, key=lambda stage: _queued(rates.get(stage)))
-    if _queued(rates.get(longest_queue)) >= MIN_QUEUE_LENGTH:
+    longest_queue = max(stages, key=lambda stage: _queued(rates[stage]))
+    if _queued(rates[longest_queue]) >= MIN_QUEUE_LENGTH:
         return longest_queue
-    busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage])
-    is_saturated = _running(rates.get(busiest)) / instances[busiest] >= 0.8
+    busiest = max(stages, key=lambda stage: _running(rates[stage]) / instances[stage])
+    is_saturated = _running(rates[busiest]) / instances[busiest] >= 0.8
     return busiest if is_saturated and backlog.get(busiest.server) else None
 
 
@@ -92,12 +94,12 @@ def _follow_calls(
     """
     for _ in calls:  # bounded, because calls may form a cycle
         pending = {
-            callee: _queued(rates.get(callee)) + _running(rates.get(callee)) + backlog.get(callee.server, 0)
+            callee: _queued(rates[callee]) + _running(rates[callee]) + backlog.get(callee.server, 0)
             for caller, callee in calls
             if caller == stage
         }
         callee = max(pending, key=pending.__getitem__, default=None)
-        running = _running(rates[stage]) if stage in rates and rates[stage].rate else 0.0  # unknown during a stall
+        running = _running(rates[stage]) if rates[stage].rate else 0.0  # unknown during a stall
         if callee is None or pending[callee] <= running / 2:
             break
         stage = callee
@@ -115,18 +117,14 @@ def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], b
     return sum(running.job.backlog for running in jobs if stage in stages_in(running.job.route))
 
 
-def _queued(rate: FunctionRate | None) -> float:
+def _queued(rate: FunctionRate) -> float:
     """Estimate the function's average queue length by Little's law. If no message has finished recently, assume that
     one message is running and all the others are queued.
     """
-    if rate is None:
-        return 0.0
     return rate.rate * (rate.queue_ms or 0) / 1e3 if rate.rate else max(0, rate.in_flight - 1)
 
 
-def _running(rate: FunctionRate | None) -> float:
-    if rate is None:
-        return 0.0
+def _running(rate: FunctionRate) -> float:
     return rate.rate * (rate.run_ms or 0) / 1e3 if rate.rate else rate.in_flight
 
 

@@ -16,7 +16,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import IO, Self
+from typing import IO
 
 from aiohttp import HttpVersion11, web
 
@@ -76,9 +76,8 @@ class SpoolSpace:
 class Upload:
     """A request body that a job reads as messages.
 
-    Use an `Upload` in an `async with` block, and call `start` before submitting the job. The `messages` generator runs
-    on the job's own thread, because it uses the same blocking line splitter as `palm job`. All other methods run on the
-    event loop.
+    Call `start` before submitting the job, and `aclose` at the end. The `messages` generator runs on the job's own
+    thread, because it uses the same blocking line splitter as `palm job`. All other methods run on the event loop.
     """
 
     def __init__(self, request: web.Request, reservation: Reservation, space: SpoolSpace) -> None:
@@ -102,10 +101,7 @@ class Upload:
         self._reader: asyncio.Task[bytes] | None = None
         self._is_closed = False
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exc_info: object) -> None:
+    async def aclose(self) -> None:
         self._is_closed = True
         self._release_file()
         if self._reader is not None and self._reader.cancel():
@@ -167,7 +163,7 @@ class Upload:
             raise Overloaded(f"other uploads fill the gateway's {self._space.limit_bytes} bytes of spool space")
         try:
             if self._file is None:
-                self._file = tempfile.TemporaryFile(buffering=0, prefix="palm-upload-")  # noqa: SIM115  # see __aexit__
+                self._file = tempfile.TemporaryFile(buffering=0, prefix="palm-upload-")  # noqa: SIM115  # see aclose
             if self._file.write(data) != len(data):
                 raise OSError("the disk is full")
         except OSError as error:
@@ -216,14 +212,11 @@ class Upload:
 
     def _chunks(self) -> Iterator[bytes]:
         # Raise an error on cancellation. If the iterator simply ended, a partial line would be sent as a message.
-        while True:
-            try:
-                chunk = asyncio.run_coroutine_threadsafe(self._read(), self._loop).result()
-            except CancelledError:
-                raise JobCancelled("the request ended before its body had been read completely") from None
-            if not chunk:
-                return
-            yield chunk
+        try:
+            while chunk := asyncio.run_coroutine_threadsafe(self._read(), self._loop).result():
+                yield chunk
+        except CancelledError:
+            raise JobCancelled("the request ended before its body had been read completely") from None
 
     async def _read(self) -> bytes:
         if self._is_closed:
