@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, reduce
 from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
@@ -200,9 +200,7 @@ class _HintReader:
             return self._field(info.type, depth)
         if not isinstance(info, inspect.UnionType):
             return Field(self._type(info, depth) if depth < _MAX_DEPTH else None)
-        common = None
-        for member in info.types:
-            common = common_type(common, self._field(member, depth).type)
+        common = reduce(common_type, (self._field(member, depth).type for member in info.types))
         return Field(None if common == MIXED and (self._is_payload or not depth) else common, info.includes_none)
 
     def _type(self, info: Any, depth: int) -> ColumnType:

@@ -368,9 +368,7 @@ class WorkerDriver:
                 self._events.on_message(message, None)
             case Logged():
                 self._events.on_message(message, self._context_of_mark(message) if message.mark else None)
-            case FunctionRequest():
-                self._events.on_message(message, self._context(message.message))
-            case Yielded():
+            case FunctionRequest() | Yielded():
                 self._events.on_message(message, self._context(message.message))
             case ServerDescription():
                 self.send(self._codec.init_message())

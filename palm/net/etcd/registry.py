@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import dataclass
 
 from palm.errors import AuthRefused, RegistryError
@@ -82,13 +83,11 @@ class EtcdRegistry(EtcdClient):
         return await asyncio.to_thread(read_usage, self._settings, self.calls.endpoints.current.name)
 
     async def _status_of(self, endpoint: str) -> MemberStatus:
-        member = EtcdRegistry(self._settings.only(endpoint))
         try:
-            status = await member.calls.send(wire.STATUS, wire.StatusRequest())
+            async with aclosing(EtcdRegistry(self._settings.only(endpoint))) as member:
+                status = await member.calls.send(wire.STATUS, wire.StatusRequest())
         except RegistryError as error:
             return MemberStatus(endpoint=endpoint, problem=str(error))
-        finally:
-            await member.aclose()
         return MemberStatus(
             endpoint=endpoint,
             version=status.version,

@@ -67,7 +67,7 @@ def _import_adapter_with_copy() -> type[EtcdRegistry]:
 
 
 def _depends_on_grpc(name: str) -> bool:
-    return name.partition(".")[0] == "grpc" or name == "palm.net.etcd.registry" or name.startswith("palm.net.etcd")
+    return name.partition(".")[0] == "grpc" or name.startswith("palm.net.etcd")
 
 
 class _CopyFinder:

@@ -23,7 +23,7 @@ from palm.core.backoff import Backoff
 from palm.core.peers.address import without_key
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.keys import KeyPair
-from palm.net.zmq.options import Context, TransportSettings, set_common, set_dialing, set_guarded
+from palm.net.zmq.options import Context, TransportSettings, set_common, set_dialing
 from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
@@ -94,12 +94,11 @@ class ZmqLink:
         self._probe_task: asyncio.Task[None] | None = None
         self.on_up: Callable[[], None] = lambda: None
         """Called when a connection is established."""
-        socket = context.socket(zmq.DEALER)
-        set_common(socket, settings)
-        set_dialing(socket)
         endpoint, key = without_key(address)
+        socket = context.socket(zmq.DEALER)
+        set_common(socket, settings, is_encrypted=bool(key))
+        set_dialing(socket)
         if key:
-            set_guarded(socket, settings)
             keys.guard_dialer(socket, key)  # the key also identifies us
         else:
             socket.set(zmq.ROUTING_ID, routing_id.encode("ascii"))

@@ -89,7 +89,7 @@ def new_context() -> Context:
     return context
 
 
-def set_common(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
+def set_common(socket: zmq.Socket[bytes], settings: TransportSettings, *, is_encrypted: bool) -> None:
     """Set the options that every socket needs before it binds or connects."""
     socket.set(zmq.LINGER, 0)  # otherwise terminating the context waits forever for a dead peer
     socket.set(zmq.HANDSHAKE_IVL, 2000)  # by default a silent TCP connection is kept for 30 s
@@ -98,7 +98,8 @@ def set_common(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
     socket.set(zmq.HEARTBEAT_TIMEOUT, 1500)
     socket.set(zmq.HEARTBEAT_TTL, 2000)
     socket.set(zmq.TCP_KEEPALIVE, 1)  # a fallback for the heartbeats; the system's default of 2 h is fine
-    socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes)  # unlimited by default; applies to each part
+    # Unlimited by default; applies to each part.
+    socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes + (CURVE_BYTES if is_encrypted else 0))
     # The default of 1,000 frames is too low: flow control allows 1,000 messages in flight, each possibly in its own
     # frame.
     socket.set(zmq.SNDHWM, settings.high_water_frames)
@@ -115,11 +116,6 @@ def set_listening(router: zmq.Socket[bytes]) -> None:
     # peer's ID can receive that peer's replies. Secure listeners avoid this by not letting peers choose their IDs.
     router.set(zmq.ROUTER_HANDOVER, 1)
     router.set(zmq.BACKLOG, 1024)  # default 100; hundreds of servers may reconnect at once after an outage
-
-
-def set_guarded(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
-    """Set the options for encrypted links. Call this after `set_common`."""
-    socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes + CURVE_BYTES)
 
 
 def set_dialing(dealer: zmq.Socket[bytes]) -> None:

@@ -19,7 +19,7 @@ from palm.net.zmq.backpressure import Backpressure
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.listener import Listener
-from palm.net.zmq.options import Context, TransportSettings, set_common, set_guarded, set_listening
+from palm.net.zmq.options import Context, TransportSettings, set_common, set_listening
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.net.zmq.send_backlog import SendBacklog
@@ -59,10 +59,9 @@ class RouterSocket:
         payloads sent to the peer. The fragmenter is None for peers that accept only whole payloads.
         """
         self._socket = context.socket(zmq.ROUTER)
-        set_common(self._socket, settings)
+        set_common(self._socket, settings, is_encrypted=keys is not None)
         set_listening(self._socket)
         if keys is not None:
-            set_guarded(self._socket, settings)
             self._socket.set(zmq.ROUTER_HANDOVER, 0)  # no connection may take over another's routing ID
             keys.guard_listener(self._socket)
         if ":" in settings.bind_host:
