@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 import palm
 from palm.gateway.problems import status_of
+from palm.sim.connections import Connection
 from palm.sim.network import Pipe
 from palm.testing import Simulation
 from tests.support.rare_states import reach
@@ -46,10 +47,12 @@ FAULTS = {
     *(f"unsent {name}" for name in ("NoSuchServer", "WaitTimeout", "DeadlineExpired", "JobCancelled")),
     "sent and lost",
     "function gone",
+    "connecting",
 )
 @settings(max_examples=1000 if os.environ.get("PALM_ALL_EXAMPLES") else 60)
 @example(True, ["shop.stock"], "rollback", 8, [0], {"timeout": 1}, False)
 @example(True, ["shop.stock"], "rollback", 8, [0], {"deadline": 1}, False)
+@example(False, ["shop.stock"], "freeze", 0, [0], {"timeout": 1}, False)
 @given(
     is_warm=st.sampled_from([True, True, False]),
     route=st.sampled_from([["shop.stock"], ["shop.stock", "shop.price"]]),
@@ -62,10 +65,15 @@ FAULTS = {
 def test_error_is_definite_if_the_call_was_never_sent(is_warm, route, fault, fault_lead_s, seconds, limit, closes):
     payloads = [b"call number %d takes %d" % pair for pair in enumerate(seconds)]
     traffic, send = bytearray(), Pipe.send
+    held, hold = bytearray(), Connection.hold
 
     def record(pipe, item, parts):
         traffic.extend(b"".join(parts))
         return send(pipe, item, parts)
+
+    def record_held(connection, frame, size):
+        held.extend(b"".join(frame))
+        return hold(connection, frame, size)
 
     async def call_all():
         calls = [asyncio.create_task(client.call(route, payload, **limit)) for payload in payloads]
@@ -77,6 +85,7 @@ def test_error_is_definite_if_the_call_was_never_sent(is_warm, route, fault, fau
     STARTED.clear()
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=1) as sim:
         patch.setattr(Pipe, "send", record)
+        patch.setattr(Connection, "hold", record_held)
         sim.serve(Shop, name="shop", service_s=0)
         sim.run(1)
         client = sim.async_client(host="web")
@@ -94,6 +103,8 @@ def test_error_is_definite_if_the_call_was_never_sent(is_warm, route, fault, fau
             assert not error.definite, repr(error)
         elif payload in traffic:
             reach("sent and lost")
+        elif payload in held and fault in ("freeze", "cut"):
+            reach("connecting")  # the client cannot take the call back, and the connection may still open
         else:
             reach(f"unsent {type(error).__name__}")
             assert error.definite, repr(error)
