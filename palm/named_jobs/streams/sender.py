@@ -88,11 +88,12 @@ class StreamSender:
         self._windows = [stage for stage in self._stages if isinstance(stage, WindowedStage)]
         self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
         self._timed_from = min(self._timed, default=inf)
+        stateful = [stage for stage in self._stages if not isinstance(stage, StatelessStages)]
         for earlier, later in pairwise(self._windows):
             earlier.feeds_windows = True
-            later.earlier = None if any(earlier.index < index < later.index for index in self._timed) else earlier
+            later.earlier = earlier if (earlier, later) in pairwise(stateful) else None
         self._size, self._retry_size = BatchSize(), BatchSize()
-        self._ranked_from = 1 + max(stage.index for stage in self._stages if not isinstance(stage, StatelessStages))
+        self._ranked_from = 1 + stateful[-1].index
         """The index in the route at which events get their ranks."""
         self._next_rank = 0
         job.shared.has_set_aside = job.read(partial(has_ranks, job.id))

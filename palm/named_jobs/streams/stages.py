@@ -69,7 +69,7 @@ _INSERT_STAGE = (
 )
 
 _WINDOW_START = re.compile(r"window\.\d+\.(-?\d+)\.")
-"""Finds the start of a window in the id of its result, which the stateless and keyed stages after it keep."""
+"""Finds the start of a window in the id of its result, which the stateless stages after it keep."""
 
 
 @dataclass(slots=True)
@@ -335,7 +335,7 @@ class WindowedStage(WatermarkedStage):
         self.feeds_windows = False
         """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
         self.earlier: WindowedStage | None = None
-        """The stage whose results this one gets, unless a timed stage between them may delay those."""
+        """The stage whose results this one gets, unless a stateful stage between them may hold those back."""
         self._offsets_table = StateTable(job.id, OFFSETS_STAGE)
         stored = job.read(lambda tx: self._offsets_table.get(tx, (index, b"")))
         self._offsets: list[list[int]] = unpack(stored) if stored else []
@@ -433,17 +433,16 @@ class WindowedStage(WatermarkedStage):
         Only the user's `time` knows where the next results will fall. Nothing closes unless all results so far were
         timed within their own windows, or at a fixed distance from them.
         """
-        if self.earlier is None or not (self._offsets and self._watermarks.by_partition):
+        # One result shows nothing: a time in another unit, or rounded to a month, may also be its window's start.
+        if self.earlier is None or len(set(map(tuple, self._offsets))) < 2 or not self._watermarks.by_partition:
             return
         earlier, (lowest, _), (highest, _) = self.earlier.window, *self._offsets
         is_within = lowest >= 0 and highest <= earlier.size_us
         is_fixed = lowest == highest and not 0 < lowest < earlier.size_us  # the times of events may agree by chance
-        # One result shows little: a time in another unit, or rounded to a day, may also be that of its window's start.
-        if self._offsets[0] == self._offsets[1] and not (is_within and self.window.size_us >= earlier.step_us):
-            return
         if is_fixed or is_within:
             next_start = earlier.ends_of(self.earlier._watermarks.combined)[0] - earlier.size_us
-            next_time = next_start + lowest if is_fixed else next_start - self.window.late_us
+            # Even a fixed distance may shrink by `late`, as that of a local time does when the clocks go back.
+            next_time = next_start + (lowest if is_fixed else 0) - self.window.late_us
             newest = max(self._watermarks.by_partition.values()) + self.window.late_us
             self._advance_to(min(next_time, self.window.ends_of(newest)[-1]))
 

@@ -160,8 +160,10 @@ def test_idle_stage_leaves_its_window_open_for_the_results_of_earlier_ones(shift
         (Window(4, idle=1), lambda start: start / 10),
         (Window(1, idle=1), lambda start: 0),
         (Window(10, late=15, idle=1), lambda start: start + start % 20 / 10 - 10 * (start == 50) + 1),
+        (Window(30, late=20, idle=1), lambda start: start + 100 - 20 * (start >= 50)),
+        (Window(10, idle=1), lambda start: start // 30 * 30),
     ],
-    ids=["counts windows", "constant", "goes back within `late`"],
+    ids=["counts windows", "constant", "goes back within `late`", "the clocks go back", "rounded down"],
 )
 def test_idle_stage_with_an_unusual_time_makes_no_result_of_an_earlier_one_late(window, time_of):
     class Last(WindowedServer):
@@ -176,6 +178,30 @@ def test_idle_stage_with_an_unusual_time_makes_no_result_of_an_earlier_one_late(
     with simulate(Count, name="count") as sim:
         sim.serve(Last, name="last")
         assert sim.client().run("job", source, ["count.add", "last.add"]).stream.late == 0
+
+
+def test_idle_stage_waits_for_a_result_that_a_keyed_stage_holds_back():
+    class Previous(KeyedServer):
+        def key(self, result: dict) -> int:
+            return 0
+
+        def swap(self, previous: dict | None, result: dict) -> tuple[dict, dict | None]:
+            return result, previous
+
+    class Last(WindowedServer):
+        window = Window(30, idle=1)
+
+        def time(self, result: dict) -> float:
+            return result["start"]
+
+        def add(self, one: dict, other: dict) -> dict:
+            return one
+
+    source = Topic([(3 * n, 0, at) for n, at in enumerate([0, 10, 20, 30, 40, 100, 110])])
+    with simulate(Count, name="count") as sim:
+        sim.serve(Previous, name="previous")
+        sim.serve(Last, name="last")
+        assert sim.client().run("job", source, ["count.add", "previous.swap", "last.add"]).stream.late == 0
 
 
 @pytest.mark.parametrize(("ahead", "failed"), [({}, [1]), ({"ahead": None}, [2])])
