@@ -3,8 +3,7 @@ at once.
 
 Rejecting a call that could have met its deadline is worse than rejecting a hopeless call late. For that reason, no
 prediction is made until the queue's throughput has been measured for some time. The throughput estimate is the median
-of several recent measuring periods, so a single slow message does not change it. If the overall rate of those periods
-is higher, it is used instead: instances that finish slow messages almost together make every other period look slow.
+of several recent measuring periods, so a single slow message does not change it.
 """
 
 from __future__ import annotations
@@ -43,15 +42,19 @@ def calls_ahead(by_client: Mapping[Peer, int], total: int, client: Peer) -> int:
 
 
 class Throughput:
-    """Measures the rate at which an instance finishes messages while other messages are waiting in its queue."""
+    """Measures the rate at which an instance finishes messages while other messages are waiting in its queue.
 
-    __slots__ = ("_periods", "_rate", "_period_at", "_count", "_measured_ns", "_rejected_at")
+    With `is_optimistic`, the overall rate of the recent periods is used if it is above their median. Instances that
+    finish slow messages almost together make every other period look slow, so this rejects fewer calls of a burst. It
+    also admits more calls that then miss their deadlines.
+    """
 
-    def __init__(self, now: int) -> None:
+    __slots__ = ("_is_optimistic", "_periods", "_period_at", "_count", "_measured_ns", "_rejected_at")
+
+    def __init__(self, now: int, *, is_optimistic: bool = False) -> None:
+        self._is_optimistic = is_optimistic
         self._periods: deque[tuple[int, int]] = deque(maxlen=PERIODS)
         """The number of messages that finished in each recent period, and its length (ns)."""
-        self._rate = 0.0
-        """The estimate, in messages per nanosecond."""
         self._period_at = now
         self._count = 0
         self._measured_ns = 0
@@ -62,8 +65,6 @@ class Throughput:
         elapsed = now - self._period_at
         if finished and elapsed >= TARGET_NS:
             self._periods.append((self._count, elapsed))
-            counts, lengths = zip(*self._periods, strict=True)
-            self._rate = max(median_high(map(truediv, counts, lengths)), sum(counts) / sum(lengths))
             self._measured_ns += elapsed
             self._period_at, self._count = now, 0
 
@@ -74,9 +75,12 @@ class Throughput:
         """
         if len(self._periods) < MIN_PERIODS or self._measured_ns < MIN_MEASURED_FRACTION * remaining:
             return None
+        counts, lengths = zip(*self._periods, strict=True)
+        overall = sum(counts) / sum(lengths) if self._is_optimistic else 0
+        rate = max(median_high(map(truediv, counts, lengths)), overall)
         latest = max(truediv(*self._periods[-1]), self._count / max(TARGET_NS, now - self._period_at))
         # Use the latest rate if throughput has risen sharply, for example because new instances have started.
-        wait = round(messages / (latest if latest > 1.5 * self._rate else self._rate))
+        wait = round(messages / (latest if latest > 1.5 * rate else rate))
         is_rejecting = is_new and self._rejected_at is not None and now - self._rejected_at < remaining
         if wait <= (HEADROOM * remaining if is_rejecting else remaining):
             return None

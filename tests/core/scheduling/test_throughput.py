@@ -43,11 +43,15 @@ def test_one_slow_message_does_not_change_the_estimate() -> None:
     assert wait_ms([5, 5, 5, 0, 0, 0, 1], 100, 1000) == 2000
 
 
+def test_slowdown_counts_after_five_periods() -> None:
+    assert wait_ms([50] * 9 + [1] * 5, 100, 1000) == 10_000
+
+
 @given(st.lists(st.integers(0, 999), min_size=2, max_size=4), st.integers(10, 20))
 @example([0, 50, 100], 10)
-def test_estimate_does_not_depend_on_when_each_instance_finishes(phases_ms: list[int], seconds: int) -> None:
+def test_optimistic_estimate_does_not_depend_on_when_instances_finish(phases_ms: list[int], seconds: int) -> None:
     """Each instance finishes one message a second, so this queue needs 60% of the time limit."""
-    throughput = Throughput(0)
+    throughput = Throughput(0, is_optimistic=True)
     for now in sorted((1000 * second + phase) * MS for second in range(seconds) for phase in phases_ms):
         throughput.record(1, now)
         assert throughput.excessive_wait(36 * len(phases_ms), 60_000 * MS, now, is_new=False) is None
