@@ -112,18 +112,18 @@ def test_messages_go_only_to_instances_that_list_the_function() -> None:
 # -- sending ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("slots", "limit", "run"), [(1, 2000, 500), (1, 200, 64), (0, MAX_IN_FLIGHT, 64)])
-def test_messages_go_in_long_runs_only_to_instances_that_are_known_to_be_fast(slots: int, limit: int, run: int) -> None:
+def test_consecutive_messages_are_spread_even_if_the_instances_have_been_fast() -> None:
+    """The next ones may be slow, and would wait at one instance until they are recalled."""
     client = ready(instances=2, window=4096)
     client.offer(b"a", b"b")
     for peer, sequences in sent_by_peer(client).items():
         client.answer(*sequences, peer=peer)
     for link in client.node.instances():
         window = link.window(client.node.jobs[1].header)
-        window.slots, window.limit = slots, limit
+        window.slots, window.limit = 1, 2000
     client.forget()
     client.offer(*[b"c"] * 2000)
-    assert max(len(send.batch) for send in client.of(Send)) == run
+    assert [len(set(sequences) & set(range(2, 258))) for sequences in sent_by_peer(client).values()] == [128, 128]
 
 
 def test_large_payload_waits_until_the_previous_one_has_arrived() -> None:
