@@ -216,6 +216,10 @@ class Cluster:
     def registry(self) -> RegistryServer:
         return self.world.registry
 
+    @property
+    def all_instances(self) -> list[SimInstance]:
+        return [instance for group in self.instances.values() for instance in group]
+
     # -- servers ------------------------------------------------------------------------------------------------------
 
     def add_server(self, spec: ServerSpec) -> list[SimInstance]:
@@ -453,8 +457,7 @@ class Cluster:
         """
         directories = [
             (instance.name, instance.serving.directory)
-            for group in self.instances.values()
-            for instance in group
+            for instance in self.all_instances
             if instance.serving is not None
         ]
         directories += [(name, engine.directory) for name, engine in self.engines.items()]
@@ -479,8 +482,7 @@ class Cluster:
 
     def failed_starts(self) -> list[SimInstance]:
         """Return the instances that are down because they failed to start."""
-        instances = (instance for group in self.instances.values() for instance in group)
-        return [instance for instance in instances if instance.refused is not None and not instance.is_up]
+        return [instance for instance in self.all_instances if instance.refused is not None and not instance.is_up]
 
     def leader(self, server: str) -> list[SimInstance]:
         """Return a one-element list with the server's most recently elected leader, or an empty list if no leader has
@@ -550,10 +552,9 @@ class Cluster:
         leaks: list[str] = []
         for engine in self.engines.values():
             leaks += held_by_client(engine)
-        for instances in self.instances.values():
-            for instance in instances:
-                if instance.serving is not None and instance.is_up:
-                    leaks += held_by_instance(instance.name, instance.serving, still_open)
+        for instance in self.all_instances:
+            if instance.serving is not None and instance.is_up:
+                leaks += held_by_instance(instance.name, instance.serving, still_open)
         return leaks
 
 

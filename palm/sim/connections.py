@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from typing import Literal, Protocol
@@ -111,9 +112,7 @@ class Fabric:
             listener = connection.listener
             if connection.state == "up" and listener is not None:
                 source, target = connection.dialer.process.machine, listener.process.machine
-                if source != target and (
-                    self.network.selects(ends, source, target) or self.network.selects(ends, target, source)
-                ):
+                if source != target and self.network.selects(replace(ends, both=True), source, target):
                     connection.reset()
                     broken += 1
         return broken
@@ -238,7 +237,7 @@ class Connection:
         if len(self.held) >= settings.hold_frames or held_bytes + frame_bytes > settings.high_water_bytes:
             return False
         process = self.dialer.process
-        deadline = process.now() + round(self.dialer.settings.connect_timeout_s * NANOSECONDS)
+        deadline = process.now() + round(settings.connect_timeout_s * NANOSECONDS)
         self.held.append((deadline, frame))
         if self._expiry is None:
             self._expiry = process.call_at(deadline, self._expire)

@@ -7,7 +7,6 @@ frozen or dead. A crashed process stops completely: its user code is never resum
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
 from functools import partial
 from math import ceil
 from random import Random
@@ -25,7 +24,7 @@ from palm.sim.processor import Processor
 from palm.sim.registry.client import SimRegistry
 from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.concurrency.eventloop import SimEventLoop, event_loop
+from palm.sim.user_code.concurrency.eventloop import SimEventLoop
 from palm.sim.user_code.concurrency.stacks import Stacks
 from palm.sim.user_code.effects import Observer
 from palm.sim.user_code.executor import SimExecutor, UserEnvironment
@@ -37,22 +36,6 @@ _MILLION = 1_000_000
 
 HAND_OVER_NS = 50_000
 """How long `hand_over` takes. Without this delay, a function that polls its own store would stop the clock."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
-    """The identity of a simulated process.
-
-    `machine` is the name of the machine that the process runs on. `incarnation` is the number of times that a process
-    with this name has been restarted. The restart count is part of the seed of the process's random numbers. The peer
-    id is drawn from those random numbers, so the process gets a new peer id after each restart.
-    """
-
-    name: str
-    machine: str
-    incarnation: int = 0
-    clock_offset: int = 0
-    drift_ppm: int = 0
 
 
 class SimClock:
@@ -196,12 +179,16 @@ class Host:
 
     This class gives PALM's runtime a clock, timers, tasks, a transport and a registry connection. An injected fault can
     crash, freeze, suspend or slow down the whole process. Use `World.host` to create a simulated process.
+
+    `incarnation` is the number of times that a process with this name has been restarted. It is part of the seed of the
+    process's random numbers, from which the peer id is drawn, so the process gets a new peer id after each restart.
     """
 
     __slots__ = (
         "_attached",
         "_crashed",
         "_releases",
+        "_release_once",
         "_deferred",
         "_loop",
         "_service",
@@ -232,9 +219,12 @@ class Host:
         kernel: Kernel,
         stacks: Stacks,
         fabric: Fabric,
-        process: Identity,
         registry: Callable[[Host], SimRegistry],
         *,
+        name: str,
+        machine: str,
+        incarnation: int,
+        clock: SimClock,
         service: Distribution = ZERO,
         settings: TransportSettings = TransportSettings(),
         listen: Address | None = None,
@@ -244,10 +234,10 @@ class Host:
         self.kernel = kernel
         self.stacks = stacks
         self.state = ProcessState()
-        self.name = process.name
-        self.machine = process.machine
-        self.incarnation = process.incarnation
-        self.label = process.name if process.incarnation == 0 else f"{process.name}#{process.incarnation}"
+        self.name = name
+        self.machine = machine
+        self.incarnation = incarnation
+        self.label = name if incarnation == 0 else f"{name}#{incarnation}"
         """The process's name, followed by its restart count if it has restarted. This label is unique within the
         simulation.
         """
@@ -261,7 +251,7 @@ class Host:
         """Whether the process has been paused by `freeze` and not yet resumed by `thaw`."""
         self.busy: tuple[Slowdown, ...] = ()
         """The injected faults that currently slow down this process's user code."""
-        self.clock = SimClock(kernel, process.clock_offset, process.drift_ppm)
+        self.clock = clock
         self.now = self.clock.now
         self.processor = processor
         """The model of this process's CPU usage, or None if the process has no CPU costs."""
@@ -272,8 +262,9 @@ class Host:
         self._deferred: list[Callable[[], None]] = []
         self._tasks: dict[Task, None] = {}
         self._releases: list[Callable[[], None]] = []
+        self._release_once: set[Callable[[Host], None]] = set()
         self._loop: SimEventLoop | None = None
-        self._crashed: Callable[[Host], None] | None = None
+        self._crashed: Callable[[Host], None] = lambda dead: None
         self._attached: list[Host] = []
         self.transport = SimTransport(fabric, self, settings, listen)
         self.registry = registry(self)
@@ -360,8 +351,7 @@ class Host:
             attached.crash()
         for release in self._releases:
             release()
-        if self._crashed is not None:
-            self._crashed(self)
+        self._crashed(self)
 
     def on_crash(self, callback: Callable[[Host], None]) -> None:
         """Register a callback for when the process is killed, by `crash` or by user code calling `os._exit`."""
@@ -370,6 +360,12 @@ class Host:
     def at_end(self, release: Callable[[], None]) -> None:
         """Register a callback that releases a real resource when the process ends for any reason."""
         self._releases.append(release)
+
+    def at_end_once(self, release: Callable[[Host], None]) -> None:
+        """Like `at_end`, but the callback receives this process, and registering it again has no effect."""
+        if release not in self._release_once:
+            self._release_once.add(release)
+            self.at_end(partial(release, self))
 
     def attach(self, attached: Host) -> None:
         """Attach another `Host`, which represents a component of this process or a child process.
@@ -486,7 +482,7 @@ class Host:
     def loop(self) -> SimEventLoop:
         """Return the event loop for this process's async functions, creating it on first use."""
         if self._loop is None:
-            self._loop = event_loop(self, UserEnvironment(self, "loop"))
+            self._loop = SimEventLoop(self, UserEnvironment(self, "loop"))  # type: ignore[abstract]  # set at import
         return self._loop
 
     def pause(self, duration: int) -> None:

@@ -16,6 +16,7 @@ import json
 import re
 import threading
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from typing import Any, Generic, Protocol, TypeVar
@@ -68,7 +69,7 @@ class Timer(Struct, eq=False):
 class Trace:
     """A rolling hash of everything observable in a run. Two runs with the same seed must have the same hash."""
 
-    __slots__ = ("_hash", "_kernel", "records", "_sink")
+    __slots__ = ("_hash", "_kernel", "_sink")
 
     def __init__(self, kernel: Kernel, sink: Callable[[str], None] | None) -> None:
         self._kernel = kernel
@@ -204,10 +205,8 @@ class Task:
         if self.done:
             return
         self._finish()
-        try:
+        with suppress(Exception, Cancelled):  # its cleanup raised or awaited, or it is the running task
             self._coroutine.close()
-        except (Exception, Cancelled):  # its cleanup raised or awaited, or it is the running task
-            pass
 
     def _finish(self) -> None:
         self.done = True

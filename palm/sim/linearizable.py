@@ -89,7 +89,7 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
         by_key.setdefault(operation.key, []).append(operation)
     undecided: Finding | None = None
     for key, key_operations in sorted(by_key.items()):
-        finding = _Search(key, key_operations, steps, clock_error).run()
+        finding = _search(key, key_operations, steps, clock_error)
         if finding.holds is False:
             return finding
         if finding.holds is None:
@@ -182,62 +182,56 @@ class _Event:
     after: _Event | None = None
 
 
-class _Search:
-    """A backtracking search over the operations on one key. The search looks for a sequential order in which each
-    operation would return its recorded result.
-    """
-
-    def __init__(self, key: str, operations: list[Operation], steps: int, clock_error: int) -> None:
-        self._key = key
-        self._clock_error = clock_error
-        self._operations = operations
-        self._steps = steps
-        self._head = _Event(-1)
-        order: list[tuple[float, int, _Event]] = []
-        for index, operation in enumerate(operations):
-            call, return_event = _Event(index), _Event(index)
-            call.match = return_event
-            order.append((operation.called, 0, call))
-            order.append((inf if operation.returned is None else operation.returned, 1, return_event))
-        last = self._head
-        for _, _, event in sorted(order, key=lambda entry: (entry[0], entry[1], entry[2].index)):
-            last.after, event.before = event, last
-            last = event
-
-    def run(self) -> Finding:
-        states = frozenset([_ABSENT])
-        done = 0
-        tried: set[tuple[int, frozenset[_State]]] = set()
-        applied: list[tuple[_Event, frozenset[_State]]] = []
-        furthest: tuple[int, Operation | None] = (0, None)
-        event = self._head.after
-        steps = 0
-        while self._head.after is not None:
-            steps += 1
-            if steps > self._steps:
-                return Finding(None, self._key, furthest[1])
-            assert event is not None, "every remaining call has its return in the list"
-            if event.match is not None:
-                new = _next_states(states, self._operations[event.index], self._clock_error)
-                visit = (done | 1 << event.index, new)
-                if new and visit not in tried:
-                    tried.add(visit)
-                    applied.append((event, states))
-                    done, states = visit
-                    if len(applied) > furthest[0]:
-                        furthest = (len(applied), self._operations[event.index])
-                    _unlink(event)
-                    event = self._head.after
-                else:
-                    event = event.after
+def _search(key: str, operations: list[Operation], steps: int, clock_error: int) -> Finding:
+    """Search, with backtracking, for an order of one key's operations in which each returns its recorded result."""
+    head = _link_events(operations)
+    states = frozenset([_ABSENT])
+    done = 0
+    tried: set[tuple[int, frozenset[_State]]] = set()
+    applied: list[tuple[_Event, frozenset[_State]]] = []
+    furthest: tuple[int, Operation | None] = (0, None)
+    event = head.after
+    while head.after is not None:
+        steps -= 1
+        if steps < 0:
+            return Finding(None, key, furthest[1])
+        assert event is not None, "every remaining call has its return in the list"
+        if event.match is not None:
+            new = _next_states(states, operations[event.index], clock_error)
+            visit = (done | 1 << event.index, new)
+            if new and visit not in tried:
+                tried.add(visit)
+                applied.append((event, states))
+                done, states = visit
+                if len(applied) > furthest[0]:
+                    furthest = (len(applied), operations[event.index])
+                _unlink(event)
+                event = head.after
             else:
-                if not applied:
-                    return Finding(False, self._key, furthest[1])
-                return_event, states = applied.pop()
-                done &= ~(1 << return_event.index)
-                _relink(return_event)
-                event = return_event.after
-        return Finding(True)
+                event = event.after
+        else:
+            if not applied:
+                return Finding(False, key, furthest[1])
+            return_event, states = applied.pop()
+            done &= ~(1 << return_event.index)
+            _relink(return_event)
+            event = return_event.after
+    return Finding(True)
+
+
+def _link_events(operations: list[Operation]) -> _Event:
+    """Return the head of a list of the operations' calls and returns, in the order of time."""
+    order: list[tuple[float, int, _Event]] = []
+    for index, operation in enumerate(operations):
+        call, return_event = _Event(index), _Event(index)
+        call.match = return_event
+        order.append((operation.called, 0, call))
+        order.append((inf if operation.returned is None else operation.returned, 1, return_event))
+    last = head = _Event(-1)
+    for _, _, event in sorted(order, key=lambda entry: (entry[0], entry[1], entry[2].index)):
+        last.after, event.before = event, last
+        last = event
+    return head
 
 
 def _unlink(call: _Event) -> None:

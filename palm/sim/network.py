@@ -131,7 +131,7 @@ class Pipe(Generic[T]):
         self._network = network
         self._deliver = deliver
         self._key = DrawKey(network.kernel.seed, name)
-        self._rule_keys: dict[str, DrawKey] | None = None
+        self._rule_keys: dict[str, DrawKey] = {}
         self._batch: list[T] = []
         self._batch_at = -1
         self._last_arrival = 0
@@ -221,8 +221,6 @@ class Pipe(Generic[T]):
         self._network.kernel.call_at(at, callback)
 
     def _apply_rules(self, fate: FrameFate, ordinal: int) -> None:
-        if self._rule_keys is None:
-            self._rule_keys = {}
         for rule in self.path.rules:
             key = self._rule_keys.get(rule.name)
             if key is None:

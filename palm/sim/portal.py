@@ -326,6 +326,4 @@ class SimFeed:
                 self._ended(error)
 
     def _close(self) -> None:
-        close = getattr(self._source, "close", None)
-        if close is not None:
-            close()
+        getattr(self._source, "close", lambda: None)()

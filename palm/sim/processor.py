@@ -162,9 +162,7 @@ class Processor:
 
     def crash(self) -> None:
         """Discard the running and queued computations of a process that has crashed."""
-        self._stopped = True
-        if self._current is not None:
-            self._preempt()
+        self.stop()
         self._internal.clear()
         self._user_work.clear()
 

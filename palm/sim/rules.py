@@ -40,7 +40,8 @@ class Link:
 
     def __post_init__(self) -> None:
         for name, chance in (("loss", self.loss), ("twice", self.twice), ("shuffle", self.shuffle)):
-            _check_probability(name, chance)
+            if not 0.0 <= chance <= 1.0:
+                raise BadRequest(f"{name} must be a probability from 0 to 1, not {chance}")
         if self.burst < 1:
             raise BadRequest(f"burst must be at least 1 frame, not {self.burst}")
         if self.rate is not None and self.rate <= 0:
@@ -189,8 +190,3 @@ class Throttle:
     def apply(self, fate: FrameFate, draw: float) -> bool:
         fate.rate = self.rate if fate.rate is None else min(fate.rate, self.rate)
         return True
-
-
-def _check_probability(name: str, chance: float) -> None:
-    if not 0.0 <= chance <= 1.0:
-        raise BadRequest(f"{name} must be a probability from 0 to 1, not {chance}")

@@ -310,17 +310,17 @@ class SimTransport:
             if isinstance(last, Undeliverable) and last.peer == peer and last.reason == reason:
                 last.frames.extend(frames)  # type: ignore[attr-defined]  # a list created here
                 return
-        self._post(Undeliverable(peer, list(frames), reason), None)
+        self._post(Undeliverable(peer, list(frames), reason))
 
     def report_gone(self, peer: Peer, was_up: bool) -> None:
         """Report that the connection to this peer was refused."""
         if peer not in self._moving:  # otherwise the peer has moved to a new address
-            self._post(PeerGone(peer, was_up), None)
+            self._post(PeerGone(peer, was_up))
 
     # -- the sink ------------------------------------------------------------------------------------------------
 
-    def _post(self, arrival: Arrival, pipe: Pipe[Frame] | None) -> None:
-        self._inbox.append((arrival, pipe))
+    def _post(self, arrival: Arrival) -> None:
+        self._inbox.append((arrival, None))
         if not self._flushing and not self._reading and self._sink is not None:
             self._flush_soon()
 

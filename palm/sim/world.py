@@ -14,7 +14,7 @@ from palm.fake_etcd.member import Etcd
 from palm.ports.transport import Address
 from palm.sim.connections import Fabric
 from palm.sim.draws import ZERO, Distribution
-from palm.sim.host import Host, Identity
+from palm.sim.host import Host, SimClock
 from palm.sim.journal import SimJournal
 from palm.sim.kernel import Kernel
 from palm.sim.network import Network
@@ -94,16 +94,15 @@ class World:
         previous = self.processes.get(name)
         if name == REGISTRY_MACHINE or (previous is not None and previous.alive):
             raise BadRequest(f"a process named {name!r} is already running; crash it before starting it again")
-        incarnation = 0 if previous is None else previous.incarnation + 1
-        process = Identity(
-            name=name, machine=machine, incarnation=incarnation, clock_offset=clock_offset, drift_ppm=drift_ppm
-        )
         host = self.processes[name] = Host(
             self.kernel,
             self.stacks,
             self.fabric,
-            process,
             lambda host: SimRegistry(self.registry, host, registry),
+            name=name,
+            machine=machine,
+            incarnation=0 if previous is None else previous.incarnation + 1,
+            clock=SimClock(self.kernel, clock_offset, drift_ppm),
             service=service,
             settings=settings,
             listen=listen,
@@ -118,10 +117,9 @@ class World:
         The `cores` argument only takes effect on the first call, which must come before any process starts on the
         machine. If `cores` is None, each process has a core of its own.
         """
-        cpu = self._cpus.get(machine)
-        if cpu is None:
-            cpu = self._cpus[machine] = Cpu(self.kernel, cores)
-        return cpu
+        if machine not in self._cpus:
+            self._cpus[machine] = Cpu(self.kernel, cores)
+        return self._cpus[machine]
 
     def close(self) -> None:
         """Kill every process, and release the references that would keep the simulation in memory. A closed simulation

@@ -108,7 +108,7 @@ class IdleTime:
         """Return whether anything is waiting on the protocol's clocks, such as a message or a rate limit."""
         cluster = self._cluster
         jobs = (job for engine in cluster.engines.values() for job in engine.node.jobs.values())
-        servers = [one.serving for group in cluster.instances.values() for one in group if one.serving and one.is_up]
+        servers = [one.serving for one in cluster.all_instances if one.serving and one.is_up]
         return (
             bool(self._timeline.running)
             or cluster.world.registry.members.leader is None
@@ -130,8 +130,7 @@ class IdleTime:
         for host in world.processes.values():
             host.clock.leave_out(duration)
         world.registry.etcd.promote(world.kernel.now)  # this renews all leases
-        for group in self._cluster.instances.values():
-            for instance in group:
-                if instance.serving is not None and instance.serving.store.primary is not None:
-                    instance.serving.store.primary.wall_offset_ns += duration  # keys expire by the wall clock
+        for instance in self._cluster.all_instances:
+            if instance.serving is not None and instance.serving.store.primary is not None:
+                instance.serving.store.primary.wall_offset_ns += duration  # keys expire by the wall clock
         self.skipped_ns += duration

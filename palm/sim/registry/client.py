@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import count
 
 from palm.runtime.etcd.client import EtcdClient
 from palm.runtime.etcd.connection import ClientSettings
@@ -75,15 +76,13 @@ class _Scheduler:
 
     def __init__(self, process: Process, seed: int) -> None:
         self.now, self.call_at, self.sleep, self.spawn = process.now, process.call_at, process.sleep, process.spawn
-        self._key = DrawKey(seed, f"{process.label}/registry")
-        self._samples = 0
+        self._draws = map(DrawKey(seed, f"{process.label}/registry").unit, count(1))
 
     def event(self) -> _Event:
         return _Event()
 
     def random(self) -> float:
-        self._samples += 1
-        return self._key.unit(self._samples)
+        return next(self._draws)
 
 
 class _Event:

@@ -146,7 +146,7 @@ class SimWatchStream:
         self._process = process
         self._unread: deque[wire.WatchResponse | Failure] = deque()
         self._arrived: Future[None] = Future()
-        self._cancel = partial(cancel, send(self.receive))
+        self.close = partial(cancel, send(self.receive))
 
     def receive(self, outcome: wire.WatchResponse | Failure) -> None:
         self._unread.append(outcome)
@@ -164,6 +164,3 @@ class SimWatchStream:
                 if timer is not None:
                     timer.cancel()
         return self._unread.popleft()
-
-    def close(self) -> None:
-        self._cancel()

@@ -8,6 +8,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 
 from palm.sim.draws import DrawKey, Uniform
 from palm.sim.services.service import Request, Service
@@ -40,7 +41,7 @@ class Connection:
         if not self._is_direct:
             if service.outages:
                 service.requests += 1
-                raise _error(errno.ECONNREFUSED)
+                raise os_error(errno.ECONNREFUSED)
             service.connections += 1
             service.resets[self._reset] = None
         self.received = bytearray()
@@ -48,8 +49,8 @@ class Connection:
         self.on_readable: Callable[[], None] | None = None
         self.kernel = service.kernel
         self._service = service
-        self._key = DrawKey(self.kernel.seed, f"{service.name}/connection-{service.connections}")
-        self._draws = 0
+        key = DrawKey(self.kernel.seed, f"{service.name}/connection-{service.connections}")
+        self._latencies_ns = map(partial(key.sample, LATENCY), count(1))
         self._at_service_ns = self._at_client_ns = 0
         self._is_closed = self._loses_replies = False
         self._unanswered: deque[Effect | None] = deque()
@@ -72,7 +73,7 @@ class Connection:
             ConnectionError: The connection was reset, or an injected fault refuses the request.
         """
         if self.is_reset or self._is_closed:
-            raise _error(errno.ECONNRESET)
+            raise os_error(errno.ECONNRESET)
         request = self._session.parse(data)
         if request is None:
             return
@@ -150,19 +151,15 @@ class Connection:
         if self._is_direct:
             with outside_user_code():
                 return arrive()
-        self._at_service_ns = max(self._at_service_ns, self.kernel.now + self._latency_ns() + delay_ns)
+        self._at_service_ns = max(self._at_service_ns, self.kernel.now + next(self._latencies_ns) + delay_ns)
         self.kernel.call_at(self._at_service_ns, arrive)
 
     def _to_client(self, arrive: Callable[[], None]) -> None:
         if self._is_direct:
             arrive()
         elif not self._loses_replies:
-            self._at_client_ns = max(self._at_client_ns, self.kernel.now + self._latency_ns())
+            self._at_client_ns = max(self._at_client_ns, self.kernel.now + next(self._latencies_ns))
             self.kernel.call_at(self._at_client_ns, arrive)
-
-    def _latency_ns(self) -> int:
-        self._draws += 1
-        return self._key.sample(LATENCY, self._draws)
 
     def _arrive(self, request: Request, loss: LoseReply | None) -> None:
         if self._service.outages and not self._is_direct:
@@ -194,7 +191,7 @@ class Connection:
             self.on_readable()
 
 
-def _error(number: int) -> OSError:
+def os_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
 
 
@@ -206,5 +203,5 @@ def _refusal() -> Exception:
     and would report a failed read instead of a refused connection. If the caller is httpcore, this function therefore
     returns httpcore's own `ConnectError`.
     """
-    error = _error(errno.ECONNREFUSED)
+    error = os_error(errno.ECONNREFUSED)
     return sys.modules["httpcore"].ConnectError(error) if "httpcore" in calling_packages() else error

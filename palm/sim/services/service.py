@@ -6,6 +6,7 @@ import ipaddress
 import os
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -204,12 +205,10 @@ def parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str, in
     Raises:
         BadRequest: The URL has no host, or its scheme is not in `schemes`.
     """
-    try:
+    with suppress(ValueError):
         url = urlsplit(str(text))
         if url.scheme in schemes and url.hostname:
             return url, url.hostname, url.port or DEFAULT_PORTS[url.scheme]
-    except ValueError:
-        pass
     raise BadRequest(f"{text!r} is not a URL of the form {schemes[0]}://HOST[:PORT]")
 
 

@@ -22,7 +22,7 @@ from typing import Any, Protocol, Self
 from palm.errors import HarnessError
 from palm.sim.kernel import FOREVER, NANOSECONDS, Kernel
 from palm.sim.services.advice import no_service_at
-from palm.sim.services.connection import Connection
+from palm.sim.services.connection import Connection, os_error
 from palm.sim.services.service import LOOPBACK, Directory, directory_of
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
@@ -78,10 +78,10 @@ def resolve(host: Any, port: Any) -> list[tuple[Any, ...]]:
     directory = _directory()
     if directory is not None:
         directory.reach(name, number)
-    address = name if directory is None else directory.address_of(name)
-    if directory is None or not any(address == at and number in (0, on) for at, on in directory.services):
-        raise _refused(no_service_at(name, number, directory))
-    return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, number))]
+        address = directory.address_of(name)
+        if any(address == at and number in (0, on) for at, on in directory.services):
+            return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, number))]
+    raise _refused(no_service_at(name, number, directory))
 
 
 def connect(host: Any, port: Any) -> SimSocket:
@@ -108,8 +108,7 @@ class SimSocket:
     @property
     def connection(self) -> Connection:
         if self._connection is None:
-            number = errno.EBADF if self._is_closed else errno.ENOTCONN
-            raise OSError(number, os.strerror(number))
+            raise os_error(errno.EBADF if self._is_closed else errno.ENOTCONN)
         return self._connection
 
     def connect(self, address: tuple[Any, ...]) -> None:
@@ -139,13 +138,13 @@ class SimSocket:
         connection = self.connection
         if not wait_readable([connection], self._timeout_s):
             if self._timeout_s == 0:
-                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+                raise os_error(errno.EAGAIN)
             raise TimeoutError("timed out")
         delay_ns = connection.report_replies()
         if delay_ns and (process := current_process()) is not None:
             process.block(delay_ns)
         if connection.is_reset and not connection.received:
-            raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+            raise os_error(errno.ECONNRESET)
         data = bytes(connection.received[:size])
         if not flags & socket.MSG_PEEK:
             del connection.received[:size]
@@ -259,7 +258,7 @@ def _directory_of_test() -> Directory | None:
 
 
 def _is_simulated_wait(files: Iterable[Any]) -> bool:
-    if _is_sandboxed() or _directory():
+    if is_sandboxed() or _directory():
         return True
     return any(isinstance(_by_number.get(_number_of(file)), SimSocket) for file in files)
 
@@ -273,7 +272,7 @@ def _refused(reason: str) -> HarnessError:
     return refusal(reason, None if environment is None else environment.world)
 
 
-def _is_sandboxed() -> bool:
+def is_sandboxed() -> bool:
     """Return whether the calling code must use simulated sockets.
 
     Code that runs during an import may use real sockets, because some modules probe the network, for example for IPv6
@@ -290,7 +289,7 @@ def _new(real: Callable[..., Any]) -> Callable[..., Any]:
         is_tcp = family in (-1, socket.AF_INET, socket.AF_INET6) and type in (-1, socket.SOCK_STREAM) and fileno is None
         if proto == _SIMULATED_TCP or is_tcp and _directory() is not None:
             return SimSocket()
-        if _is_sandboxed():
+        if is_sandboxed():
             raise _refused(SOCKET)
         return real(cls)
 
@@ -299,7 +298,7 @@ def _new(real: Callable[..., Any]) -> Callable[..., Any]:
 
 def _getaddrinfo(real: Callable[..., Any]) -> Callable[..., Any]:
     def getaddrinfo(host: Any, port: Any, *args: Any, **kwargs: Any) -> Any:
-        if _is_sandboxed() or _directory():
+        if is_sandboxed() or _directory():
             return resolve(host, port)
         directory = _directory_of_test()
         if (
@@ -316,7 +315,7 @@ def _getaddrinfo(real: Callable[..., Any]) -> Callable[..., Any]:
 
 def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
     def gethostbyname(host: str) -> Any:
-        return resolve(host, 0)[0][4][0] if _is_sandboxed() or _directory() else real(host)
+        return resolve(host, 0)[0][4][0] if is_sandboxed() or _directory() else real(host)
 
     return gethostbyname
 
@@ -345,7 +344,7 @@ def _select(real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _poll(real: Callable[[], Any]) -> Callable[[], Any]:
-    return lambda: _Poll() if _is_sandboxed() or _directory() or _directory_of_test() else real()
+    return lambda: _Poll() if is_sandboxed() or _directory() or _directory_of_test() else real()
 
 
 class _Poll:

@@ -6,10 +6,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from palm.sim.services.sockets import SimSocket
+from palm.sim.services.sockets import SimSocket, is_sandboxed
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.environment import current_environment
-from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.patching.patches import Patches
 
 
@@ -45,8 +43,7 @@ def _skipped_in_user_code(real: Callable[..., None]) -> Callable[..., None]:
     """
 
     def load(self: ssl.SSLContext, *args: Any, **kwargs: Any) -> None:
-        environment = current_environment()
-        if environment is None or not environment.refuses or is_importing():
+        if not is_sandboxed():
             real(self, *args, **kwargs)
 
     return load

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.services.connection import os_error
 from palm.sim.services.sockets import SimSocket
 
 
@@ -75,8 +75,7 @@ class _Transport(asyncio.Transport):
     def close(self) -> None:
         self._lose(None)
 
-    def abort(self) -> None:
-        self._lose(None)
+    abort = close
 
     def _lose(self, error: Exception | None) -> None:
         if not self._is_closing:
@@ -105,7 +104,7 @@ class _Transport(asyncio.Transport):
             if connection.is_at_end:
                 self._read_soon()
         elif connection.is_reset:
-            self._lose(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+            self._lose(os_error(errno.ECONNRESET))
         elif connection.is_at_end and not self._has_ended:
             self._has_ended = True
             if not self._protocol.eof_received():

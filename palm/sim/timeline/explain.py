@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations, groupby, islice
 from pathlib import PurePath
+from typing import TypeVar
 
 from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Execution, Step, Timeline
@@ -32,6 +33,7 @@ are searched first. The number of calls is limited because the search for races 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
 _NEEDS_NO_FAULT = "This race needs no fault: ordinary timing can cause it, and explore only changed the timing."
 
+Item = TypeVar("Item")
 Fact = tuple[str, Sequence[Execution]]
 """One sentence of an explanation, paired with the function calls that the sentence describes."""
 
@@ -143,7 +145,7 @@ def reference_execution(execution: Execution, reference_calls: Iterable[Executio
 
 
 def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> Iterator[Fact]:
-    repeated = [runs for runs in _groups(executions, lambda call: call.message) if len(runs) > 1]
+    repeated = [runs for runs in _groups(executions, lambda call: call.message).values() if len(runs) > 1]
     for number, runs in enumerate(repeated, 1):
         runs.sort(key=lambda call: call.began_ns)
         first, last = runs[0], runs[-1]
@@ -174,11 +176,8 @@ def _background_repeats(timeline: Timeline, reference: Timeline | None) -> Itera
 
 
 def _background_writes(timeline: Timeline) -> dict[Hashable, list[Step]]:
-    writes: dict[Hashable, list[Step]] = defaultdict(list)
-    for step in timeline.steps:
-        if step.is_in_background and step.writes and step.is_done and step.source is not None:
-            writes[step.source, step.description].append(step)
-    return writes
+    writes = [step for step in timeline.steps if step.is_in_background and step.writes and step.is_done and step.source]
+    return _groups(writes, lambda step: (step.source, step.description))
 
 
 def _times_and_places(runs: Sequence[Execution | Step]) -> str:
@@ -261,7 +260,7 @@ def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
     instance, the most recent such call is used. Only calls that wrote no data are compared.
     """
     answers = [call for call in executions if call.outcome == "returned" and not _writes(call)]
-    for runs in _groups(answers, lambda call: (call.function, call.payload)):
+    for runs in _groups(answers, lambda call: (call.function, call.payload)).values():
         for call, other in combinations({run.instance: run for run in runs}.values(), 2):
             if call.result != other.result:
                 text = (
@@ -306,11 +305,11 @@ def _nearest_first(executions: list[Execution], faulted: list[Execution]) -> lis
     )
 
 
-def _groups(executions: list[Execution], key: Callable[[Execution], Hashable]) -> list[list[Execution]]:
+def _groups(items: list[Item], key: Callable[[Item], Hashable]) -> dict[Hashable, list[Item]]:
     groups = defaultdict(list)
-    for call in executions:
-        groups[key(call)].append(call)
-    return list(groups.values())
+    for item in items:
+        groups[key(item)].append(item)
+    return groups
 
 
 def _writes(execution: Execution) -> list[Step]:
@@ -391,4 +390,4 @@ def idle_instances(timeline: Timeline, instances: Iterable[str]) -> set[str]:
 
 def has_mixed_versions(timeline: Timeline) -> bool:
     """Whether two versions of one server both handled messages."""
-    return any(len({call.version for call in runs}) > 1 for runs in _groups(timeline.executions, _server))
+    return any(len({call.version for call in runs}) > 1 for runs in _groups(timeline.executions, _server).values())

@@ -8,7 +8,9 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import aclosing, suppress
-from functools import wraps
+from functools import partial, wraps
+from itertools import count
+from traceback import walk_tb
 from types import coroutine
 from typing import Any, cast
 
@@ -36,9 +38,9 @@ class FunctionTracer:
     def __init__(self, cluster: Cluster, timeline: Timeline, *, shuffles_tasks: bool = False) -> None:
         self._timeline = timeline
         self._kernel = cluster.world.kernel
-        self._start_delay = task_start_delay(self._kernel.seed if shuffles_tasks else 0)
-        self._draws = DrawKey(self._kernel.seed, "timing/tasks")
-        self._tasks = 0
+        start_delay = task_start_delay(self._kernel.seed if shuffles_tasks else 0)
+        key = DrawKey(self._kernel.seed, "timing/tasks")
+        self._start_delays_ns = map(partial(key.sample, start_delay), count(1))
 
     def wrap(self, instance: str, function: Function) -> Function:
         original = inspect.unwrap(function, stop=inspect.ismethod)
@@ -182,8 +184,7 @@ class FunctionTracer:
         return traced
 
     async def _shuffle(self) -> None:
-        self._tasks += 1
-        if delay_ns := self._draws.sample(self._start_delay, self._tasks):
+        if delay_ns := next(self._start_delays_ns):
             await asyncio.sleep(delay_ns / NANOSECONDS)
 
 
@@ -250,9 +251,5 @@ def causes(error: BaseException) -> list[BaseException]:
 
 
 def _raised_at(error: BaseException) -> SourceLine | None:
-    line, traceback = None, error.__traceback__
-    while traceback is not None:
-        if is_user_file(traceback.tb_frame.f_code.co_filename):
-            line = SourceLine(traceback.tb_frame.f_code.co_filename, traceback.tb_lineno)
-        traceback = traceback.tb_next
-    return line
+    lines = [SourceLine(frame.f_code.co_filename, number) for frame, number in walk_tb(error.__traceback__)]
+    return next((line for line in reversed(lines) if is_user_file(line.file)), None)

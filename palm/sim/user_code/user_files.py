@@ -46,6 +46,14 @@ def is_library(file: str) -> bool:
     return file.endswith(".py") and not is_palm_file(file) and _is_installed(file)
 
 
+def source_matches(file: str, pattern: re.Pattern[bytes]) -> bool:
+    """Whether the pattern occurs in a file. False if the file cannot be read."""
+    try:
+        return bool(pattern.search(Path(file).read_bytes()))
+    except OSError:
+        return False
+
+
 def _is_installed(file: str) -> bool:
     if any(folder in file for folder in _LIBRARIES):
         return True

@@ -76,8 +76,7 @@ def _describe_between(earlier: Step, later: Step) -> str:
 
 
 def _next_effect(step: Step, reference: Timeline) -> Step | None:
-    fault_free = None if step.execution is None else reference_execution(step.execution, reference.executions)
-    if fault_free is None or step.execution is None:
+    if step.execution is None or (fault_free := reference_execution(step.execution, reference.executions)) is None:
         return None
     position = step.execution.steps.index(step)
     if position >= len(fault_free.steps) or fault_free.steps[position].source != step.source:

@@ -12,6 +12,7 @@ import logging
 from asyncio import events, tasks
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from itertools import count
@@ -130,10 +131,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self._scheduler.call_soon(partial(self._call, handle))
         return handle
 
-    def call_soon_threadsafe(
-        self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
-    ) -> asyncio.Handle:
-        return self.call_soon(callback, *args, context=context)
+    call_soon_threadsafe = call_soon
 
     def call_later(
         self, delay: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
@@ -162,7 +160,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             context.run(INHERITED_KIND.set, client_kind())
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
         self._tasks[task] = None
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._tasks.pop)
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[Unpack[Ts]], Any], *args: *Ts) -> asyncio.Future[Any]:
@@ -287,13 +285,8 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def _close_coroutines(self) -> None:
         with sandbox.entered(self._environment):
             for task in list(self._tasks):
-                try:
+                with suppress(BaseException):  # a library's clean-up failed or was aborted, in a dead process
                     task.get_coro().close()
-                except BaseException:  # a library's clean-up failed or was aborted, in a process that is dead anyway
-                    pass
-
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.pop(task, None)
 
 
 def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) -> None:
@@ -325,12 +318,5 @@ def _refusal(name: str, advice: str) -> Callable[..., Any]:
     return refused
 
 
-for _name in _IO_METHODS:
-    setattr(SimEventLoop, _name, _refusal(_name, NO_NETWORK))
-for _name, _advice in _UNSUPPORTED_ADVICE.items():
+for _name, _advice in (dict.fromkeys(_IO_METHODS, NO_NETWORK) | _UNSUPPORTED_ADVICE).items():
     setattr(SimEventLoop, _name, _refusal(_name, _advice))
-
-
-def event_loop(scheduler: Process, environment: Environment) -> SimEventLoop:
-    """Create the event loop of a process."""
-    return SimEventLoop(scheduler, environment)  # type: ignore[abstract]  # the rest was set just above

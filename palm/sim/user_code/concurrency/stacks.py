@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from asyncio import events
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -131,10 +132,8 @@ class Stacks:
                     stack.parent = getcurrent()
                     self._exits_left = MAX_EXITS
                     skip_frames(stack.gr_frame)
-                    try:
+                    with suppress(Exception):  # a library's clean-up failed, in a process that is dead anyway
                         stack.throw(GreenletExit)
-                    except Exception:  # a library's clean-up failed, in a process that is dead anyway
-                        pass
                     stack.gr_context = None  # the collector misses cycles through a stack that it saw parked
             for finalize in self._finalizers:
                 self._exits_left = MAX_EXITS

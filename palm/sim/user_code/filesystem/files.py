@@ -370,9 +370,7 @@ def _register(
     descriptor: int, name: str, process: Process, file: weakref.ref[Any] | None, *, is_owned: bool = True
 ) -> None:
     _descriptors[descriptor] = _Descriptor(process, name, _inode(descriptor), file, is_owned)
-    if not process.state.has_files:
-        process.state.has_files = True
-        process.at_end(partial(_close_all, process))
+    process.at_end_once(_close_all)
 
 
 def _inode(descriptor: int) -> tuple[int, int]:
@@ -384,20 +382,13 @@ def _is_open(descriptor: int) -> bool:
     known = _descriptors.get(descriptor)
     if known is None:
         return False
-    if known.file is not None:
+    try:
+        if known.file is None:
+            return known.inode == _inode(descriptor)
         file = known.file()
-        return file is not None and not _is_closed(file)
-    try:
-        return known.inode == _inode(descriptor)
-    except OSError:
+        return file is not None and not file.closed
+    except (OSError, ValueError):  # the descriptor is closed, or the file was detached from its buffer
         return False
-
-
-def _is_closed(file: Any) -> bool:
-    try:
-        return bool(file.closed)
-    except ValueError:  # it was detached from its buffer
-        return True
 
 
 def _close_all(process: Process) -> None:

@@ -14,7 +14,9 @@ import sqlite3
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cache, partial
+from itertools import chain, repeat
 from typing import Any, Literal, Self, TypeVar
 from urllib.parse import unquote, urlsplit
 
@@ -79,10 +81,9 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
                     RealIO.active.versions.ignore(path + suffix)
         factory = _simulated(_Connection, options.get("factory") or sqlite3.Connection)
         connection = real(database, **options | {"timeout": 0, "factory": factory})
-        try:  # power failures are not simulated, and waiting for the disk would take most of a run's time
+        # Power failures are not simulated, and waiting for the disk would take most of a run's time.
+        with suppress(sqlite3.DatabaseError):  # it is locked or damaged, which the first statement will report
             sqlite3.Cursor(connection).execute("PRAGMA synchronous = OFF")
-        except sqlite3.DatabaseError:  # it is locked or damaged, which the first statement will report
-            pass
         use_simulated_clock(connection)
         connection.set_trace_callback(partial(_on_statement, connection._palm))
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
@@ -275,7 +276,7 @@ def _describe(sql: str, parameters: Any) -> str:
 
 def _retrying(run: Callable[[], T], process: Process, timeout_ns: int) -> T:
     """Run a statement, and wait in simulated time while another connection has locked the database."""
-    attempts = 0
+    delays_ms = chain(BUSY_DELAYS_MS, repeat(BUSY_DELAYS_MS[-1]))
     while True:
         try:
             return run()
@@ -283,10 +284,9 @@ def _retrying(run: Callable[[], T], process: Process, timeout_ns: int) -> T:
             is_busy = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
             if not is_busy or timeout_ns <= 0 or not process.stacks.can_park:
                 raise
-        delay_ns = min(timeout_ns, BUSY_DELAYS_MS[min(attempts, len(BUSY_DELAYS_MS) - 1)] * 1_000_000)
+        delay_ns = min(timeout_ns, next(delays_ms) * 1_000_000)
         process.block(delay_ns)
         timeout_ns -= delay_ns
-        attempts += 1
 
 
 def _pragma(connection: _Connection, run: Callable[[], T]) -> T:

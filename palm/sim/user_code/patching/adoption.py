@@ -13,7 +13,6 @@ import sys
 from collections.abc import Iterable
 from datetime import date, datetime
 from functools import partial
-from pathlib import Path
 from types import BuiltinMethodType, ModuleType
 from weakref import WeakKeyDictionary
 
@@ -24,7 +23,7 @@ from palm.sim.user_code.patching.pydantic_defaults import VALIDATOR, simulated_v
 from palm.sim.user_code.patching.references import ModuleScan, Reference, references_in
 from palm.sim.user_code.system import clocks
 from palm.sim.user_code.unsupported.real_io import watch_open_sqlite
-from palm.sim.user_code.user_files import TOOLS, is_library
+from palm.sim.user_code.user_files import TOOLS, is_library, source_matches
 
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
 """The standard library modules that have simulated functions. If a third-party library has imported such a function
@@ -83,9 +82,8 @@ class Adoption:
             module, package = sys.modules.get(name), name.partition(".")[0]
             if type(module) is ModuleType and package not in TOOLS and is_library(vars(module).get("__file__") or ""):
                 self._in_libraries += references_in(module, self._is_for_libraries, in_objects=False)
-                if any(value is datetime or value is date for value in vars(module).values()) and _reads_current_date(
-                    module
-                ):
+                has_date_class = any(value is datetime or value is date for value in vars(module).values())
+                if has_date_class and source_matches(module.__file__ or "", _READS_CURRENT_DATE):
                     self._in_libraries += references_in(module, self._is_date, in_objects=False)
         self._replace(self._in_libraries)
 
@@ -122,10 +120,3 @@ class Adoption:
 
     def _is_date(self, value: object, is_own: bool) -> bool:
         return value is datetime or value is date
-
-
-def _reads_current_date(module: ModuleType) -> bool:
-    try:
-        return bool(_READS_CURRENT_DATE.search(Path(module.__file__ or "").read_bytes()))
-    except OSError:
-        return False

@@ -10,10 +10,9 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
-from pathlib import Path
 from types import ModuleType
 
-from palm.sim.user_code.user_files import is_library, is_user_file
+from palm.sim.user_code.user_files import is_library, is_user_file, source_matches
 
 Load = Callable[[Callable[[], None]], None]
 LoadNamed = Callable[[str, Callable[[], None]], None]
@@ -62,12 +61,7 @@ def _needs_real_dates(spec: ModuleSpec) -> bool:
     Such a subclass must inherit from the real date classes. Pydantic, for example, defines one. The simulated date
     classes have their own metaclass, so inheriting from them would cause a metaclass conflict.
     """
-    if not is_library(spec.origin or ""):
-        return False
-    try:
-        return bool(_DATE_SUBCLASS.search(Path(spec.origin or "").read_bytes()))
-    except OSError:
-        return False
+    return is_library(spec.origin or "") and source_matches(spec.origin or "", _DATE_SUBCLASS)
 
 
 class _Within(Loader):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
@@ -57,6 +58,17 @@ class Patches:
         while self.undo:
             self.undo.pop()()
         self.replaced.clear()
+
+
+@contextmanager
+def patched(holder: Any, name: str, replacement: object) -> Iterator[None]:
+    """Replace one attribute for the duration of a `with` block."""
+    patches = Patches()
+    patches.set(holder, name, replacement)
+    try:
+        yield
+    finally:
+        patches.restore()
 
 
 def set_environment_variables(values: Mapping[str, str | None]) -> None:

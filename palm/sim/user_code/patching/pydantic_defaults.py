@@ -9,6 +9,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from palm.sim.user_code.patching.patches import patched
+
 VALIDATOR = "__pydantic_validator__"
 
 
@@ -21,11 +23,8 @@ def simulated_validators(holder: ModuleType | type, replacement_of: Callable[[ob
             continue
         build, (schema, *options) = real.__reduce__()
         if (simulated := _with_replacements(schema, replacement_of)) != schema:
-            setattr(kind, VALIDATOR, None)  # or older versions of pydantic would reuse it
-            try:
+            with patched(kind, VALIDATOR, None):  # or older versions of pydantic would reuse it
                 validators[kind] = build(simulated, *options)
-            finally:
-                setattr(kind, VALIDATOR, real)
     return validators
 
 

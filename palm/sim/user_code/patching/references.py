@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from itertools import compress
-from types import FunctionType, MemberDescriptorType, ModuleType
+from types import CellType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.user_files import has_users_class, is_palm_file, is_user_file, package_of
@@ -21,6 +21,9 @@ MAX_DEPTH = 4
 """How many levels of attributes to search for references to the real clock, starting from a user's module. Four levels
 are enough to find the timer inside `cachetools.func.ttl_cache`.
 """
+
+_CELL = vars(CellType)["cell_contents"]
+"""The descriptor through which a closure's variable is read and written like a slot."""
 
 Wanted = Callable[[object, bool], bool]
 """A predicate that selects the values to replace with simulated ones. The predicate takes a value and a flag. The flag
@@ -92,7 +95,7 @@ def attributes_of(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callabl
         if is_palm_file(owner.__code__.co_filename) and not hasattr(owner, "__wrapped__"):
             return  # a replacement must keep its reference to the original
         for cell in owner.__closure__ or ():
-            yield _cell(cell), _cell, _put_cell, cell
+            yield _slot(cell, _CELL), partial(_slot, cell), partial(_put_slot, cell), _CELL
         for index, value in enumerate(owner.__defaults__ or ()):
             yield value, partial(_default, owner), partial(_put_default, owner), index
         for name, value in (owner.__kwdefaults__ or {}).items():
@@ -111,21 +114,10 @@ def attributes_of(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callabl
                 yield _slot(owner, slot), partial(_slot, owner), partial(_put_slot, owner), slot
 
 
-def _cell(cell: Any) -> Any:
-    try:
-        return cell.cell_contents
-    except ValueError:
-        return None
-
-
-def _put_cell(cell: Any, value: Any) -> None:
-    cell.cell_contents = value
-
-
 def _slot(owner: object, slot: MemberDescriptorType) -> Any:
     try:
         return slot.__get__(owner)
-    except AttributeError:
+    except (AttributeError, ValueError):  # it is empty
         return None
 
 

@@ -21,7 +21,6 @@ class ProcessState:
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
-        has_files: Whether the process has opened or locked a file.
         serial: The last number returned by `next_serial`.
     """
 
@@ -31,7 +30,6 @@ class ProcessState:
     threads: int = 0
     main_thread: threading.Thread | None = None
     pools: dict[Any, Any] = field(default_factory=dict)
-    has_files: bool = False
     serial: int = 0
 
     def next_serial(self) -> int:
