@@ -50,14 +50,10 @@ _DONE = {"replay": "Replayed", "cancel": "Cancelled"}
 class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no types
     """The list of tasks, and a page for each. Both need `view_task`, and each action needs its own permission too."""
 
-    def has_add_permission(self, request: Any) -> bool:
-        return False
-
     def has_change_permission(self, request: Any, obj: Any = None) -> bool:
         return False
 
-    def has_delete_permission(self, request: Any, obj: Any = None) -> bool:
-        return False
+    has_add_permission = has_delete_permission = has_change_permission
 
     def get_urls(self) -> list[Any]:
         view = self.admin_site.admin_view

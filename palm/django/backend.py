@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import time
 from contextlib import suppress
@@ -72,8 +73,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         if stored_id != id:  # a waiting task has absorbed this one
             with suppress(exceptions.TaskResultDoesNotExist):  # it may have run and expired since
                 return self.get_result(stored_id)
-        id = stored_id
-        result = new_result(id, Call.decode(new.payload, request.queue.priority, self.alias), now)
+        result = new_result(stored_id, Call.decode(new.payload, request.queue.priority, self.alias), now)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -92,7 +92,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         server = server_of(stored.info)
         if stored.info.route != f"{server}.{FUNCTION}" or server.partition("-")[0] not in (SERVER, _own_prefix(self)):
             raise exceptions.TaskResultDoesNotExist(result_id)  # another server's task in the same journal
-        if (alias := Call.backend_of(payload)) != self.alias and alias in palm_backends():
+        if (alias := json.loads(payload).get("backend")) != self.alias and alias in palm_backends():
             raise exceptions.TaskResultDoesNotExist(result_id)
         return stored, payload
 

@@ -64,27 +64,32 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`.
         """
         task: Task = super().using(**options)
-        changes: dict[str, Any] = {}
+        given = {"key": key, "limit": limit, "unique": unique, "expires": expires, "when": when, "after": after}
         try:
-            if key is not None:
-                changes["key"] = check_id(key, "key")
-            if limit is not None:
-                changes["limit"] = check_limit(limit)
-            if unique is not None:
-                changes["unique"] = check_id(unique, "unique value")
-            if expires is not None:
-                changes["expires"] = as_seconds(expires)
-            if when is not None:
-                changes["when"] = check_when(when)
-            if after is not None:
-                parents: Iterable[Any] = (
-                    after if isinstance(after, Iterable) and not isinstance(after, str) else [after]
-                )
-                changes["after"] = tuple(check_id(getattr(one, "id", one), "task in after=") for one in parents)
+            changes = {name: _CALL_OPTIONS[name](value) for name, value in given.items() if value is not None}
         except BadRequest as error:
             raise InvalidTask(str(error)) from None
         return replace(task, **changes) if changes else task
 
+
+def _check_after(after: After) -> tuple[str, ...]:
+    parents: Iterable[Any] = after if isinstance(after, Iterable) and not isinstance(after, str) else [after]
+    return tuple(check_id(getattr(one, "id", one), "task in after=") for one in parents)
+
+
+def as_seconds(value: Any) -> Any:
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+_CALL_OPTIONS: dict[str, Callable[[Any], Any]] = {
+    "key": partial(check_id, description="key"),
+    "limit": check_limit,
+    "unique": partial(check_id, description="unique value"),
+    "expires": as_seconds,
+    "when": check_when,
+    "after": _check_after,
+}
+"""The options that `Task.using` adds, each with the function that validates and converts its value."""
 
 _DEFAULTS = {
     "priority": base.DEFAULT_TASK_PRIORITY,
@@ -112,7 +117,7 @@ def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
     """
     known = [*_DEFAULTS, *_FUNCTION_OPTIONS]
     for name in options:
-        if name in ("key", "limit", "unique", "expires", "after", "when", "run_after"):
+        if name in (*_CALL_OPTIONS, "run_after"):
             raise InvalidTask(f"{name} is chosen for each call: write your_task.using({name}=...).enqueue()")
         if name not in known:
             raise InvalidTask(f"@task has no option {name!r}{did_you_mean(name, known)}")
@@ -138,7 +143,3 @@ def run_options(task: Any, default_timeout: Duration | None) -> Options:
         options = replace(options, retries=MAX_RETRIES, retry_on=(Retry,))
     is_shared = options.timeout_ns is None
     return replace(options, shares_process=is_shared, runs_to_completion=is_shared, label=label)
-
-
-def as_seconds(value: Any) -> Any:
-    return value.total_seconds() if isinstance(value, timedelta) else value

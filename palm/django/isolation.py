@@ -46,21 +46,18 @@ def stand_in(url: str, alias: str) -> str:
     if not is_testing():
         return ""
     if url:
-        return _temporary_journal(url) if url in _real_urls else ""
+        return _temporary_journal(url, os.getpid()) if url in _real_urls else ""
     database = connections[alias].settings_dict
     is_real = database["NAME"] == _real_names.get(alias) and database["NAME"] not in (
         database["TEST"]["NAME"],
         ":memory:",
     )
-    return _temporary_journal(alias) if is_real else ""
-
-
-def _temporary_journal(original: str) -> str:
-    return os.path.join(_new_folder(original, os.getpid()), "journal.sqlite3")  # parallel tests run in forks
+    return _temporary_journal(alias, os.getpid()) if is_real else ""
 
 
 @cache
-def _new_folder(original: str, pid: int) -> str:
+def _temporary_journal(original: str, pid: int) -> str:
+    """Return the stand-in for one process. Parallel tests run in forks, which must not share it."""
     folder = tempfile.mkdtemp(prefix="palm-test-")
     atexit.register(lambda: shutil.rmtree(folder, ignore_errors=True) if os.getpid() == pid else None)
-    return folder
+    return os.path.join(folder, "journal.sqlite3")

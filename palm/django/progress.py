@@ -53,7 +53,9 @@ def set_progress(value: Any) -> None:
     if isinstance(latest, _Uncommitted) and latest.shares_fate_with(blocks):
         latest.encoded = encoded  # so that a loop does not add a callback for each row
     else:
-        _Uncommitted(message, encoded, blocks).register()
+        callback = _Uncommitted(message, encoded, blocks)
+        for connection in blocks:
+            connection.on_commit(callback)
 
 
 def get_progress(result: Any = None) -> Any:
@@ -87,10 +89,6 @@ class _Uncommitted:
         self._message = message
         self._savepoints = _savepoints_of(blocks)
         self._uncommitted = len(blocks)
-
-    def register(self) -> None:
-        for connection in self._savepoints:
-            connection.on_commit(self)
 
     def shares_fate_with(self, blocks: list[Any]) -> bool:
         """Whether a value that is set now would be committed or rolled back together with this one."""

@@ -53,11 +53,6 @@ class Call(NamedTuple):
         call = [task.module_path, task.backend, task.queue_name, self.args, sorted(self.kwargs.items())]
         return json.dumps(normalize_json(call)).encode()
 
-    @staticmethod
-    def backend_of(payload: bytes) -> str | None:
-        alias: str | None = json.loads(payload).get("backend")
-        return alias
-
     @classmethod
     def decode(cls, payload: bytes, priority: int, backend: str) -> Call:
         """Read a payload. Raises ImportError if this process does not have its task."""

@@ -8,6 +8,7 @@ commits can attach it to another run. `holder` stays set for as long as the func
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from itertools import accumulate
 from typing import Callable, Iterable, Sequence
 
 import msgspec
@@ -231,14 +232,11 @@ class Claims:
 
         `owner_of` returns the server whose dispatchers should get the tasks of a lane.
         """
-        by_type: dict[type, list[Outcome]] = defaultdict(list)
-        for outcome in outcomes:
-            by_type[type(outcome)].append(outcome)
-        finished = [outcome for outcome in by_type[Finished] if isinstance(outcome, Finished)]
+        finished = [outcome for outcome in outcomes if isinstance(outcome, Finished)]
         self._store_results(tx, [outcome for outcome in finished if outcome.is_final])
         self._store_stages(tx, [outcome for outcome in finished if not outcome.is_final], owner_of)
-        self._store_errors(tx, [outcome for outcome in by_type[Failed] if isinstance(outcome, Failed)])
-        self.undo(tx, [outcome.claim.claim_id for outcome in by_type[Unstarted]])
+        self._store_errors(tx, [outcome for outcome in outcomes if isinstance(outcome, Failed)])
+        self.undo(tx, [outcome.claim.claim_id for outcome in outcomes if isinstance(outcome, Unstarted)])
         numbers = {outcome.claim.number for outcome in outcomes}
         rows = tx.for_tasks(
             f"SELECT is_watched, CASE WHEN holder = ? THEN claim END, {WAITING} FROM palm_tasks "
@@ -470,9 +468,7 @@ def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]])
 
 def _within_window(ready: Sequence[Row]) -> Sequence[Row]:
     """Return the first tasks, up to the one with which their payloads reach `WINDOW_BYTES`."""
-    total = 0
-    for count, (_, size, _) in enumerate(ready, 1):
-        total += size
+    for count, total in enumerate(accumulate(size for _, size, _ in ready), 1):
         if total >= WINDOW_BYTES:
             return ready[:count]
     return ready

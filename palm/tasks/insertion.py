@@ -21,6 +21,7 @@ from palm.ports.journal import Dialect, Row, Transaction
 from palm.tasks.notices import CHECK, work_channel
 from palm.tasks.requests import NewTask, Request, Statement
 from palm.tasks.states import IS_PAST_KEEP
+from palm.tasks.transaction import listed_ids
 
 MAX_HELD_S = 10.0
 """For how long past its due time a task is held again. Overlapping transactions could otherwise hold it forever."""
@@ -100,9 +101,7 @@ class Insertion:
         keys = json.dumps(sorted(set(map(self._request.unique_key, self._tasks))))
         ids = json.dumps([task.id for task in self._tasks if task.id], ensure_ascii=False)
         now, absorbing, values = time.time(), f"SELECT id {_NEWEST_UNCLAIMED}", list[Any]()
-        listed = "json_each(?) AS listed"
-        if self._dialect == "postgresql":
-            listed = "json_array_elements_text(CAST(? AS JSON)) AS listed"
+        listed = listed_ids(self._dialect, "?")
         if self._must_hold:
             absorbing, values = _ID_IF_HELD, [now - MAX_HELD_S]
             # At this level, merely reading the rows could fail the caller's commit.

@@ -9,6 +9,7 @@ import hashlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import tzinfo
 from functools import partial
 from itertools import repeat
@@ -267,11 +268,9 @@ def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalErr
 
 
 def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
-    try:
+    with suppress(JournalError):  # the caller's next read deals with it
         if not workers.has_dispatcher(table, server := server_of(stored.info)):
             warn(f"task {stored.info.id!r} is waiting: {explanations.no_dispatcher_message(table, server)}")
-    except JournalError:
-        pass  # the caller's next read deals with it
 
 
 def _zip_ids(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:

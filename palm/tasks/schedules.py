@@ -227,9 +227,7 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str) -> No
                 last_task = _task_id(name, due_at)
                 request = Request(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
                 Insertion(tx.dialect, namespace, request, [NewTask(last_task, form, payload)]).run(tx.raw)
-                tx.notices.append(
-                    (server, f"{CHECK} 0" if key else "")
-                )  # in case this dispatcher gets no notifications
+                tx.remind(server, f"{CHECK} 0" if key else "")  # in case this dispatcher gets no notifications
         sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
         tx.execute(sql, [next_at, last_task, namespace, name])
 

@@ -131,10 +131,9 @@ class TaskTable:
         if state not in (None, "waiting", "running"):
             raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
-        numbers, count = self._numbers(states, server, function)[::-1], 0
-        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
-            count += self._cancel(numbers[start : start + MAX_SWEEP_TASKS], states)
-        return count
+        numbers = self._numbers(states, server, function)[::-1]
+        starts = range(0, len(numbers), MAX_SWEEP_TASKS)
+        return sum(self._cancel(numbers[start : start + MAX_SWEEP_TASKS], states) for start in starts)
 
     def _cancel(self, numbers: Collection[int], states: Collection[str] = STATES) -> int:
         with self.transaction() as tx:
@@ -305,13 +304,7 @@ class TaskTable:
 
     def servers(self, tx: Transaction) -> list[str]:
         """List the servers that have tasks. The query costs one database index lookup per server."""
-        servers = [""]
-        while rows := tx.execute(
-            "SELECT server FROM palm_tasks WHERE namespace = ? AND server > ? ORDER BY server LIMIT 1",
-            [self.namespace, servers[-1]],
-        ):
-            servers.append(rows[0][0])
-        return servers[1:]
+        return _servers_where(tx, "namespace = ?", self.namespace)
 
     def find(self, tx: Transaction, id: str, columns: str) -> Row:
         """Return columns of a task. Raises NoSuchTask if it does not exist, or is past its `keep`."""
@@ -332,10 +325,13 @@ class TaskTable:
 
 def later_servers(tx: Transaction, namespace: str, server: str) -> list[str]:
     """List the other servers that have tasks whose routes begin at `server`. This costs one index lookup for each."""
+    return _servers_where(tx, "namespace = ? AND first_server = ?", namespace, server)
+
+
+def _servers_where(tx: Transaction, where: str, *values: str) -> list[str]:
     servers = [""]
     while rows := tx.execute(
-        "SELECT server FROM palm_tasks WHERE namespace = ? AND first_server = ? AND server > ? ORDER BY server LIMIT 1",
-        [namespace, server, servers[-1]],
+        f"SELECT server FROM palm_tasks WHERE {where} AND server > ? ORDER BY server LIMIT 1", [*values, servers[-1]]
     ):
         servers.append(rows[0][0])
     return servers[1:]

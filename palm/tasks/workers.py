@@ -16,8 +16,7 @@ from palm.tasks.table import TaskTable
 
 
 def has_dispatcher(table: TaskTable, server: str) -> bool:
-    with table.journal.transaction(read_only=True) as tx:
-        return dispatcher_counts(table, tx)[server] > 0
+    return any(name == server for name, _ in _heartbeats(table, "id"))
 
 
 def worker_names(table: TaskTable) -> dict[str, str]:

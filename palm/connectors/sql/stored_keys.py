@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Mapping, NamedTuple
 
 from palm.connectors.sql.database import quoted
@@ -88,15 +90,21 @@ class StoredKeys:
         if self._is_sqlite or not rows:
             return self._select_all(rows)
         found = {}
+        with self._savepoint(tolerated="refused"):
+            found = self._select_all(rows)
+        return found
+
+    @contextmanager
+    def _savepoint(self, *, tolerated: str) -> Iterator[None]:
+        """Roll the block back and continue, if it fails with a `JournalError` whose reason is `tolerated`."""
         self._tx.execute("SAVEPOINT palm_keys")
         try:
-            found = self._select_all(rows)
+            yield
         except JournalError as error:
-            if error.reason != "refused":
+            if error.reason != tolerated:
                 raise
             self._tx.execute("ROLLBACK TO palm_keys")
         self._tx.execute("RELEASE palm_keys")
-        return found
 
     def _select_all(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
         found, indexes = {}, list(rows)
@@ -141,15 +149,9 @@ class StoredKeys:
                 f"VALUES ({', '.join('?' * len(row))}) ON CONFLICT ({', '.join(map(quoted, self._key))}) "
                 f"DO UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in values)} RETURNING {self._stored}"
             )
-            self._tx.execute("SAVEPOINT palm_key")
-            try:
+            with self._savepoint(tolerated="data"):  # the row may depend on another, so only its write can fail it
                 for key in self._tx.execute(upsert, list(row.values())):
                     found[index] = key[0] if len(key) == 1 else tuple(key)
-            except JournalError as error:
-                if error.reason != "data":
-                    raise
-                self._tx.execute("ROLLBACK TO palm_key")  # the row may depend on another, so only its write can fail it
-            self._tx.execute("RELEASE palm_key")
         return found
 
 
