@@ -81,8 +81,6 @@ DECLINING = {
     "alias": f"use = self._spend\nif {_IS_GIFT}:\n    use(code)",
 }
 """The bodies of functions with a race that only a code such as GIFT-1 reaches."""
-LIKE_SETTINGS = ("computed flag", "table of objects")
-"""In a library, their conditions cannot be told from settings, so their writes are only notes."""
 
 _POSTS = """
 import os, sqlite3, uuid

@@ -14,7 +14,7 @@ import pytest
 
 from palm.process.palm_command import environment
 from tests.check import rewrites
-from tests.check.rewrites import DECLINING, ID_SOURCES, LIKE_SETTINGS, MEASURED, PLACES
+from tests.check.rewrites import DECLINING, ID_SOURCES, MEASURED, PLACES
 from tests.support import forked
 from tests.support.rare_states import reach
 from tests.support.tools import require
@@ -30,9 +30,8 @@ MOVES = [
     for folder, place in product(sorted(MEASURED.iterdir()), PLACES)
     if folder.name not in MISSED and (place != "task" or folder.name in SAME_AS_TASKS)
 ]
-NOTES = [(name, "library") for name in ("writes first", *LIKE_SETTINGS)]
-"""A library's unreached write is only a note once the function has changed some data, or if it follows a setting."""
-DECLINED = [one for one in product(DECLINING, PLACES, (False, True)) if one[:2] not in NOTES]
+DECLINED = [one for one in product(DECLINING, PLACES, (False, True)) if one[:2] != ("writes first", "library")]
+"""Once a function has changed some data, an unreached write in a library is only a note."""
 
 
 def sample(combinations, *in_ci):

@@ -1,5 +1,4 @@
-"""A write that some call could reach is reported wherever its code is, unless it is a library's and a setting
-may have switched it off.
+"""A write that some call could reach is reported wherever its code is, and one that the server has switched off is not.
 
 These tests trace plain calls. `test_properties.py` applies the same rule through the whole command.
 """
@@ -14,12 +13,16 @@ import pytest
 from palm.testing.checker.reach import tracing
 from palm.testing.checker.reach.unreached import unreached_writes
 from tests.check import rewrites
-from tests.check.rewrites import DECLINING, LIKE_SETTINGS, PLACES
+from tests.check.rewrites import DECLINING, PLACES
 
 LIBRARY = """
 import os, sqlite3, sys
 
-IS_WINDOWS = sys.platform == "win32"
+IS_WINDOWS, IS_READY = sys.platform == "win32", False
+
+def prepare():
+    global IS_READY
+    IS_READY = True
 
 class Limiter:
     def __init__(self, is_sliding=False):
@@ -55,11 +58,11 @@ def load(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
-def unreached_by(function, *arguments, in_options=False):
+def unreached_by(function, *arguments):
     with tracing.tracing(executed := {}):
         for argument in arguments:
             function(argument)
-    return unreached_writes(executed, in_handlers=True, in_options=in_options)
+    return unreached_writes(executed, in_handlers=True)
 
 
 @pytest.mark.parametrize(("name", "place"), list(product(DECLINING, [one for one in PLACES if one != "task"])))
@@ -68,9 +71,8 @@ def test_write_is_reported_until_a_call_reaches_it(load, tmp_path, name, place):
     rewrites.move_bodies(tmp_path, place)
     store = SimpleNamespace(get={}.get, put={}.__setitem__)
     gifts = type("Gifts", (load().Gifts,), {"store": store})()
-    in_options = place == "library" and name in LIKE_SETTINGS
-    assert unreached_by(gifts.redeem, "a", in_options=in_options)
-    assert not unreached_by(gifts.redeem, "a", "GIFT-1", in_options=in_options)
+    assert unreached_by(gifts.redeem, "a")
+    assert not unreached_by(gifts.redeem, "a", "GIFT-1")
 
 
 @pytest.mark.parametrize(
@@ -89,37 +91,39 @@ def test_write_is_reported_until_a_call_reaches_it(load, tmp_path, name, place):
         ("limiter.hit(key)", "if key == 'b': open(key, 'w')", True),
         ("limiter.hit(key)", f"with self.handle:\n            if key == 'b': {WRITE}", True),
         ("limiter.hit(key, 'never')", f"if refresh == 'always': {WRITE}", False),
+        ("limiter.hit(key)", f"if not self.is_sliding and key == 'b': {WRITE}", True),
+        ("limiter.hit(key)", f"if IS_READY: {WRITE}", True),
         ("limiter.hit(key)", f"if os.environ.get(key): {WRITE}", True),
         ("limiter.hit(key)", f"IS_WINDOWS = key == 'b'\n        if IS_WINDOWS: {WRITE}", True),
         ("limiter.hit(key)", f"if isinstance(self.hits, float): {WRITE}; self.hits = 0.5", True),
         ("limiter.hit(key)", f"if key == 'b': {WRITE}", True),
+        ("limiter.hit(key)", f"if refresh or key == 'b': {WRITE}", True),
         ("limiter.hit(key)", "if key == 'b': self.save()\n    def save(self): return super().save()", True),
+        ("limiter.hit(key)", f"if self.recent: {WRITE}", True),
         ("limiter.hit(key)", f"if self.hits > 99: {WRITE}; self.hits = 0", True),
         ("limiter.hit(key)", f"refresh = key == 'b'\n        if refresh: {WRITE}", True),
-        ("limiter.hit(key)", f"if key == 'b':\n            if self.is_sliding: {WRITE}", False),
-        ("limiter.hit(key)", f"if not (key and self.is_sliding): return\n        {WRITE}", False),
-        ("limiter.hit(key, 'r')", f"if refresh == 'r': pass\n        else: {WRITE}", False),
-        ("limiter.hit(key)", f"{WRITE} if self.is_sliding else None", False),
-        ("limiter.hit(key)", f"if self.is_sliding: return\n        if key == 'b': {WRITE}", True),
-        ("limiter.hit(key)", f"if refresh: print()\n        if key == 'b': {WRITE}", True),
-        ("limiter.hit(key)", f"if not self.recent.get(1): return\n        {WRITE}", True),
-        ("limiter.hit(key)", f"row = self.recent.get(1)\n        if row is not None: {WRITE}", True),
+        ("limiter.hit(key, key == 'b')", f"if refresh: {WRITE}", True),
+        ("limiter.hit(*[key, key == 'b'])", f"if refresh: {WRITE}", True),
+        ("list(map(limiter.hit, [key], [key == 'b']))", f"if refresh: {WRITE}", True),
+        ("Limiter(key == 'b').hit(key)", f"if self.is_sliding: {WRITE}", True),
     ],
 )
 def test_branch_of_a_library_matters_unless_a_constant_switches_it_off(load, tmp_path, call, body, is_reported):
     (tmp_path / "site-packages/moved.py").write_text(LIBRARY.format(body))
     (tmp_path / "server.py").write_text(SERVER.format(call))
     assert bool(unreached_by(load().handle, "a")) == is_reported
-    assert WRITE not in body or unreached_by(load().handle, "a", in_options=True)
 
 
-def test_branch_of_a_library_matters_unless_a_django_setting_switches_it_off(load, tmp_path, monkeypatch):
-    settings = SimpleNamespace(configured=True, AUDIT=False)
+@pytest.mark.parametrize(("value", "is_reported"), [(False, False), (True, True), ([], True)])
+def test_branch_of_a_library_matters_unless_a_django_setting_switches_it_off(
+    load, tmp_path, monkeypatch, value, is_reported
+):
+    settings = SimpleNamespace(configured=True, AUDIT=value)
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
     library = LIBRARY.format(f"if settings.AUDIT and key == 'b': {WRITE}")
     (tmp_path / "site-packages/moved.py").write_text(f"from django.conf import settings\n{library}")
     (tmp_path / "server.py").write_text(SERVER.format("limiter.hit(key)"))
-    assert not unreached_by(load().handle, "a")
+    assert bool(unreached_by(load().handle, "a")) == is_reported
 
 
 @pytest.mark.parametrize("file", ["server.py", "site-packages/server.py"])

@@ -142,14 +142,9 @@ PACKAGED_ETCD_IS_USED = Difference(
     ("tests/cli/test_simulate.py::test_real_world_without_etcd_says_what_to_install",),
 )
 LIBRARY_WRITE_IS_A_NOTE = Difference(
-    "`palm check` lists a library's unreached write as a note, if it depends on a setting or data has changed",
+    "`palm check` lists a library's unreached write as a note, once the function has changed data",
     "0.6.0 left correct servers unchecked because they did not use a library's optional features.",
-    (
-        "tests/check/test_properties.py::test_race_that_no_call_reaches_passes_at_no_budget",
-        "tests/check/test_reach.py::test_write_is_reported_until_a_call_reaches_it",
-        "tests/check/test_reach.py::test_branch_of_a_library_matters_unless_a_constant_switches_it_off",
-        "tests/check/test_reach.py::test_branch_of_a_library_matters_unless_a_django_setting_switches_it_off",
-    ),
+    ("tests/check/test_properties.py::test_race_that_no_call_reaches_passes_at_no_budget",),
 )
 
 ACCEPTED = (

@@ -55,16 +55,18 @@ class Evidence:
 
         A library has many optional features, so its writes count only if no call has changed any data.
         """
-        if self._unreached is None:
-            writes = unreached_writes(self.executed, in_handlers=not self.has_written)
-            self._unreached = [one for one in writes if is_user_file(one.line.file) or not self.has_written]
-        return self._unreached
+        return [one for one in self._unreached_writes if is_user_file(one.line.file) or not self.has_written]
 
     @property
     def notes(self) -> list[SourceLine]:
         """The branches of the user's code and the writes of libraries that have not run."""
-        writes = unreached_writes(self.executed, in_handlers=not self.has_written, in_options=True)
-        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in writes)]))
+        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in self._unreached_writes)]))
+
+    @property
+    def _unreached_writes(self) -> list[Unreached]:
+        if self._unreached is None:
+            self._unreached = unreached_writes(self.executed, in_handlers=not self.has_written)
+        return self._unreached
 
 
 def is_about_data(step: Step) -> bool:

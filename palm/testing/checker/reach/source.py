@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import cache
+from itertools import chain
 from types import CodeType
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
@@ -42,9 +43,27 @@ def nodes_in(function: CodeType | Definition, skipped: tuple[type, ...] = ()) ->
 
 
 def _walk(nodes: Iterable[ast.AST], skipped: tuple[type, ...]) -> Iterator[ast.AST]:
-    for node in nodes:
-        if not isinstance(node, skipped):
-            yield from (node, *_walk(ast.iter_child_nodes(node), skipped))
+    for node in (node for node in nodes if not isinstance(node, skipped)):
+        yield from (node, *_walk(ast.iter_child_nodes(node), skipped))
+
+
+@cache
+def setters_in(file: str) -> dict[str, list[Definition]]:
+    """Return the functions of a file that assign each name, such as `self.count`."""
+    setters = defaultdict(list)
+    for function in chain(*definitions_in(file).values()):
+        for node in nodes_in(function):
+            if isinstance(getattr(node, "ctx", None), ast.Store):
+                setters[dotted_name(node)].append(function)
+    return setters
+
+
+@cache
+def calls_at(code: CodeType, offset: int, name: str) -> list[ast.Call]:
+    """Return the call that an instruction makes, if it calls the function `name` directly, unlike `map(name, ...)`."""
+    spans = spans_of(code, {offset})
+    calls = (node for node in nodes_in(code) if isinstance(node, ast.Call) and contains_any(node, spans))
+    return [call for call in calls if name in (ast.unparse(call.func).rpartition(".")[2], "__init__")]
 
 
 def callee_of(node: ast.AST) -> ast.expr | None:

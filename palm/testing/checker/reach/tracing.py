@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import sys
 from collections import ChainMap
 from collections.abc import Iterator
@@ -15,6 +16,8 @@ from palm.sim.user_code.origin import current_message, is_importing
 from palm.sim.user_code.user_files import is_user_file
 from palm.testing.checker.frameworks import is_traced
 from palm.testing.checker.reach.referents import Referent, compared_at, referents_in
+from palm.testing.checker.reach.settings import Settings
+from palm.testing.checker.reach.source import definitions_of
 
 
 class Exhausted(BaseException):
@@ -28,20 +31,23 @@ class Visits:
     Attributes:
         arcs: The offsets of each two instructions that have run in succession.
         referents: What the expressions in its source refer to.
+        live: The nodes of its source that its settings have not switched off. Only libraries have them.
         compared: The strings and numbers in each of its comparisons. Only the user's functions have them.
         instructions: How many instructions have run.
     """
 
     arcs: set[tuple[int, int]] = field(default_factory=set)
     referents: set[Referent] = field(default_factory=set)
+    live: set[ast.AST] = field(default_factory=set)
     compared: list[list[object]] = field(default_factory=list)
     instructions: int = 0
 
     def add(self, other: Visits) -> bool:
         """Add the coverage of another run, and return whether any of it is new."""
-        is_new = not (other.arcs <= self.arcs and other.referents <= self.referents)
+        is_new = not (other.arcs <= self.arcs and other.referents <= self.referents and other.live <= self.live)
         self.arcs |= other.arcs
         self.referents |= other.referents
+        self.live |= other.live
         return is_new
 
 
@@ -50,7 +56,9 @@ Executed = dict[CodeType, Visits]
 
 @contextmanager
 def tracing(executed: Executed, max_instructions: float = inf) -> Iterator[None]:
-    """Record the code that handles messages. A function that exceeds `max_instructions` in all raises Exhausted."""
+    """Record the code that handles messages during the `with` block. A function that runs
+    more than `max_instructions` in all raises Exhausted.
+    """
     looked_up: set[tuple[CodeType, str, int]] = set()
     """The lines and exits at which names have been looked up. Each exit may have other variables."""
 
@@ -75,6 +83,8 @@ def tracing(executed: Executed, max_instructions: float = inf) -> Iterator[None]
                     visits.compared += compared_at(code, frame.f_lineno, variables)
                 else:
                     visits.referents.update(referents_in(code, variables))
+                    if not is_user_file(file):
+                        visits.live.update(Settings(frame, executed).live_nodes(definitions_of(code)))
             return on_event
 
         frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_event, is_user_file(file), True

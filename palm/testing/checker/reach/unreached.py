@@ -7,7 +7,6 @@ is only referred to, as in a table of handlers, counts as a call that was not ma
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from functools import partial
 from itertools import groupby
@@ -16,13 +15,9 @@ from typing import NamedTuple
 
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import is_user_file
-from palm.testing.checker.reach.source import Span, callee_of, contains_any, dotted_name, nodes_in, spans_of
+from palm.testing.checker.reach.source import Span, callee_of, contains_any, nodes_in, spans_of
 from palm.testing.checker.reach.tracing import Executed
 from palm.testing.checker.reach.writes import Writes
-
-_CALL = re.compile(r"\b(?!(bool|float|int|isinstance|len|str)\(|(self|os|sys)\.\w+\.(\w+with|lower)\()(?<!\.)[\w.]+\(")
-"""Matches a call whose result may depend on the message or the data."""
-_NAME = re.compile(r"(?<![\w.'])(?:self\.)?\w+")
 
 
 class Unreached(NamedTuple):
@@ -32,47 +27,25 @@ class Unreached(NamedTuple):
     function: str
 
 
-def unreached_writes(executed: Executed, *, in_handlers: bool, in_options: bool = False) -> list[Unreached]:
-    """Return the calls and functions that may write and have never run, the user's own first.
-
-    `in_handlers` includes `except` blocks, and `in_options` the branches of libraries that depend on a setting.
+def unreached_writes(executed: Executed, *, in_handlers: bool) -> list[Unreached]:
+    """Return the calls and functions that may write and have never run, the user's own first. `in_handlers` says
+    whether to include `except` blocks.
     """
-    writes, found = Writes(executed), []
+    writes, found = Writes(executed), set()
     entered_methods = {code.co_name for code in executed} - {"__init__"}
     for code, visits in executed.items():
         file, spans = code.co_filename, _spans_in(code.co_filename, executed)
         nodes = set(nodes_in(code, (ast.Raise, ast.Assert, *([] if in_handlers else [ast.ExceptHandler]))))
+        nodes &= visits.live or nodes
         for node in nodes:
             if isinstance(node, ast.Call | ast.Subscript) and not contains_any(node, spans) and writes.call(node, file):
-                found.append((code, node.lineno, Unreached(SourceLine(file, node.lineno), code.co_name)))
+                found.add(Unreached(SourceLine(file, node.lineno), code.co_name))
         for node, other, is_method in visits.referents:
             if not isinstance(other, CodeType) or other in executed or node not in nodes or callee_of(node):
                 continue
             if (not is_method or other.co_name in entered_methods) and writes.function(other, other.co_filename):
-                start = SourceLine(other.co_filename, other.co_firstlineno)
-                found.append((code, node.lineno, Unreached(start, other.co_name)))
-    kept = {one for code, line, one in found if in_options or not _is_optional(code, line, executed)}
-    return sorted(kept, key=lambda one: (not is_user_file(one.line.file), one))
-
-
-def _is_optional(code: CodeType, line: int, executed: Executed) -> bool:
-    """Whether a setting may have switched off a line of a library, so that no call could reach it.
-
-    A condition counts as a setting unless it makes a call, or uses a name that the function assigns or that the user's
-    functions have too. Only the conditions that the calls have not got past matter.
-    """
-    if is_user_file(code.co_filename):
-        return False
-    nodes = list(nodes_in(code))
-    variables = {name for one in executed if is_user_file(one.co_filename) for name in one.co_varnames} - {"self"}
-    variables |= {dotted_name(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)}
-    reached = max((first for (first, _), _ in _spans_in(code.co_filename, executed) if first <= line), default=0)
-    for node in nodes:
-        if isinstance(node, ast.If | ast.IfExp) and node.lineno <= line and reached <= (node.end_lineno or 0):
-            operands = re.split(" and | or ", ast.unparse(node.test))
-            if any(not _CALL.search(one) and variables.isdisjoint(_NAME.findall(one)) for one in operands):
-                return True
-    return False
+                found.add(Unreached(SourceLine(other.co_filename, other.co_firstlineno), other.co_name))
+    return sorted(found, key=lambda one: (not is_user_file(one.line.file), one))
 
 
 def uncovered_branches(executed: Executed, *, in_handlers: bool = True) -> Iterator[SourceLine]:
