@@ -80,10 +80,8 @@ def apply_calibration(root: Node) -> Node:
         )
     entries = dict(root.entries)
     if isinstance(links := fitted.entries.get("links"), YamlList):
-        own_links = entries.get("links")
-        if own_links is None:
-            entries["links"] = links
-        elif isinstance(own_links, YamlList):
+        own_links = entries.get("links", YamlList((), links.position))
+        if isinstance(own_links, YamlList):
             entries["links"] = YamlList((*links.items, *own_links.items), own_links.position)
     world = entries.get("world")
     if isinstance(world, YamlMapping):

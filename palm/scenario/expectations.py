@@ -1,7 +1,7 @@
 """Defines the syntax of the checks and expected events in a scenario file's `expect` block. The package
 `palm.scenario.checks` evaluates the checks after a run.
 
-To add a check, write a class, list it in `CHECKS` and `CHECKS_IN_PHASE`, and add a case to
+To add a check, write a class, list it in `CHECKS` and `CHECKS_IN_PHASE`, and add its function to
 `palm.scenario.checks.evaluate`.
 """
 

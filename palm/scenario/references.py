@@ -25,6 +25,7 @@ from palm.scenario.actions.registry import EnableSecureMode, RejectPasswords
 from palm.scenario.actions.services import Intercept
 from palm.scenario.chaos import Chaos
 from palm.scenario.expectations import Bounded, Check, DeadlineHonest, ExpectedEvent, InOrder, PerKeyOrder
+from palm.scenario.jobs import JobBlock
 from palm.scenario.model import Scenario
 from palm.scenario.script import (
     INSTANCE_EVENTS,
@@ -76,7 +77,7 @@ def check_references(scenario: Scenario, root: Node) -> None:
             names.check_link(link.between, node_at(root, "links", index, "between"), is_link_setting=True)
     for index, job in enumerate(scenario.load):
         names.check_known("host", job.client, names.hosts, node_at(root, "load", index, "client"))
-        names.check_route(scenario, index, node_at(root, "load", index, "route"))
+        names.check_route(job, node_at(root, "load", index, "route"))
         if any(
             job.client_of(job.id) == other.client_of(other.id) and job.cpu != other.cpu
             for other in scenario.load[:index]
@@ -165,10 +166,9 @@ class _Names:
             else:
                 self.check_known("host", end, self.hosts, node)
 
-    def check_route(self, scenario: Scenario, index: int, node: Node) -> None:
-        route = scenario.load[index].route
-        for position, stage in enumerate(route):
-            stage_node = node if isinstance(route, Branching) else node_at(node, position)
+    def check_route(self, job: JobBlock, node: Node) -> None:
+        for position, stage in enumerate(job.route):
+            stage_node = node if isinstance(job.route, Branching) else node_at(node, position)
             self.check_known("server", stage.server, self.servers, stage_node)
             served = self.servers[stage.server].served
             if served is not None and stage.function not in served:
@@ -236,11 +236,12 @@ class _Names:
             node_at(node, "name").position.reject(f"{when.event} has no name: only marks have names")
         if when.event == "mark":
             self.check_mark(when.name, node_at(node, "name" if when.name else "event"))
+        jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
         is_known = when.job is not None or not self.programs  # a program can send anything
         if when.event in ("handling", "answered") and is_known:
-            self.check_visited(when, node)
+            self.check_visited(when, jobs, node)
         if when.event in ("sent", "delivered") and is_known:
-            self.check_count(when, node)
+            self.check_count(when, jobs, node)
         if when.event == "committing":
             durable = [name for name, server in self.servers.items() if server.memory == "durable"]
             if not durable or when.server not in (None, *durable):
@@ -267,8 +268,7 @@ class _Names:
             hint = did_you_mean(name or "", marks) or f" (they contain {_format_names(marks)})"
             node.reject("a mark that appears in a server's file", hint)
 
-    def check_visited(self, when: When, node: Node) -> None:
-        jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
+    def check_visited(self, when: When, jobs: Collection[JobBlock], node: Node) -> None:
         visited = {stage.server for job in jobs for stage in job.route}
         if any(self.servers[name].run.may_call_servers for name in visited):
             return  # its functions may call any server
@@ -277,8 +277,7 @@ class _Names:
                 "a server that a job's route visits", f" (they visit {_format_names(sorted(visited))})"
             )
 
-    def check_count(self, when: When, node: Node) -> None:
-        jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
+    def check_count(self, when: When, jobs: Collection[JobBlock], node: Node) -> None:
         total = sum(job.messages.count * job.clients for job in jobs)
         on_route = [self.servers[stage.server].run for job in jobs for stage in job.route]
         may_be_reduced = any(run.parallel is not False for run in on_route)
@@ -427,19 +426,18 @@ class _Names:
             node_at(node, "name").position.reject(f"{expectation.kind} has no name: only marks have names")
         if isinstance(expectation, ExpectedEvent) and expectation.kind == "mark":
             self.check_mark(expectation.name, node_at(node, "name" if expectation.name else "seen"))
-        if (job := getattr(expectation, "job", None)) is not None:
-            self.check_known(
-                "job", job, self.jobs, node_at(node, "what" if isinstance(expectation, Bounded) else "job")
-            )
-        if (server := getattr(expectation, "server", None)) is not None:
-            self.check_known("server", server, self.servers, node_at(node, "server"))
-        for index, server in enumerate(getattr(expectation, "servers", ())):
-            self.check_known("server", server, self.servers, node_at(node, "servers", index))
-        for key in ("after", "during"):
-            if (step := getattr(expectation, key, None)) is not None:
-                self.check_known("step", step, self.steps, node_at(node, key))
-        for index, step in enumerate(getattr(expectation, "outside", ())):
-            self.check_known("step", step, self.steps, node_at(node, "outside", index))
+        for field, kind, known in (
+            ("job", "job", self.jobs),
+            ("server", "server", self.servers),
+            ("servers", "server", self.servers),
+            ("after", "step", self.steps),
+            ("during", "step", self.steps),
+            ("outside", "step", self.steps),
+        ):
+            used = getattr(expectation, field, None) or ()
+            key = "what" if isinstance(expectation, Bounded) else field
+            for index, name in enumerate([used] if isinstance(used, str) else used):
+                self.check_known(kind, name, known, node_at(node, key, index))
 
 
 def _check_step_times(scenario: Scenario, root: Node) -> None:
@@ -474,9 +472,7 @@ def _check_step_times(scenario: Scenario, root: Node) -> None:
 
 def _waits_for(step: Step) -> str | None:
     match step.trigger:
-        case After(step=before):
-            return before
-        case When(during=before):
+        case After(step=before) | When(during=before):
             return before
         case At():
             return None

@@ -136,8 +136,12 @@ def parse_link(text: str) -> Ends:
     left, arrow, right = match[1], match[2], match[3]
     if left == right and left != "*" and not left.startswith("zone:"):
         raise ValueError(f"both ends are {left!r}, but traffic within a host does not use a link")
-    _check_end(left)
-    _check_end(right)
+    for end in (left, right):
+        if end != "*" and registry_members_of(end) is None and not is_name(end.removeprefix("zone:")):
+            raise ValueError(
+                f"{end!r:.80} is not an end of a link: write a host, zone:NAME, registry, registry.leader, "
+                "registry[INDEX] or *"
+            )
     return Ends(left, right, arrow == "<->")
 
 
@@ -203,11 +207,3 @@ def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
 
 def _directions(link: Ends) -> list[tuple[str, str]]:
     return [(link.src, link.dst), *([(link.dst, link.src)] if link.both else [])]
-
-
-def _check_end(text: str) -> None:
-    if text != "*" and registry_members_of(text) is None and not is_name(text.removeprefix("zone:")):
-        raise ValueError(
-            f"{text!r:.80} is not an end of a link: write a host, zone:NAME, registry, registry.leader, "
-            "registry[INDEX] or *"
-        )

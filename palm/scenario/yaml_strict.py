@@ -43,12 +43,10 @@ class YamlPosition:
     @property
     def path(self) -> str:
         """The key path of the YAML node, such as `script[2].for`, or "" for the root node."""
-        steps = []
-        position: YamlPosition | None = self
-        while position is not None:
-            steps.append(position.step[:MAX_SHOWN_CHARS])
-            position = position.parent
-        return truncate("".join(reversed(steps)).lstrip("."))
+        return truncate(self._steps().lstrip("."))
+
+    def _steps(self) -> str:
+        return ("" if self.parent is None else self.parent._steps()) + self.step[:MAX_SHOWN_CHARS]
 
     def key(self, name: str, line: int) -> YamlPosition:
         return YamlPosition(self.file, line, f".{name}", self)

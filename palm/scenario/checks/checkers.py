@@ -8,6 +8,7 @@ The checks do not depend on the simulator or on scenario files, so they also wor
 from __future__ import annotations
 
 from collections import Counter, deque
+from itertools import pairwise
 from typing import Iterator, Mapping, Sequence
 
 from palm.core.ledger import Ledger
@@ -90,8 +91,7 @@ def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
                 return Ledger(), f"{describe_message(entry)} ended as {entry.kind.value} but was never sent"
             in_flight.remove(entry.sequence)
             ended[entry.sequence] = entry.kind
-    ends = Counter(ENDS[kind] for kind in ended.values() if kind in ENDS)
-    ends.update(settled)
+    ends = Counter(ENDS[kind] for kind in ended.values() if kind in ENDS) + settled
     waiting = len(in_flight) + absorbed - settled.total()
     return Ledger(sent=len(in_flight) + len(ended), in_flight=waiting, **ends), ""
 
@@ -112,10 +112,8 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
     """
     kinds = [EntryKind.DELIVERED]
     absorbed = sum(1 for _ in job_entries(history, job, EntryKind.ABSORBED))
-    settled = Counter[str]()
-    for entry in job_entries(history, job, EntryKind.SETTLED):
-        settled.update(_settled_counts(entry))
-    if absorbed and settled["delivered"] == absorbed:
+    settled = map(_settled_counts, job_entries(history, job, EntryKind.SETTLED))
+    if absorbed and sum(counts.get("delivered", 0) for counts in settled) == absorbed:
         kinds.append(EntryKind.ABSORBED)
     delivered = Counter(entry.sequence for entry in job_entries(history, job, *kinds))
     duplicated = [sequence for sequence, times in delivered.items() if times > 1]
@@ -156,16 +154,13 @@ def results(history: History, *, job: str, expected: Sequence[bytes]) -> CheckRe
 
 def in_order(history: History, *, job: str) -> CheckResult:
     """Check that results arrived in the order in which their messages were sent. Gaps are allowed."""
-    highest = -1
-    count = 0
-    for entry in job_entries(history, job, EntryKind.DELIVERED):
-        if entry.sequence <= highest:
-            return broken(f"{describe_message(entry)} was delivered after message {highest}")
-        highest = entry.sequence
-        count += 1
-    if count < 2:
-        return inconclusive(f"{job}: {count} delivered, too few to check the order")
-    return holds(f"{job}: {count} delivered in the order sent")
+    delivered = list(job_entries(history, job, EntryKind.DELIVERED))
+    for previous, entry in pairwise(delivered):
+        if entry.sequence <= previous.sequence:
+            return broken(f"{describe_message(entry)} was delivered after message {previous.sequence}")
+    if len(delivered) < 2:
+        return inconclusive(f"{job}: {len(delivered)} delivered, too few to check the order")
+    return holds(f"{job}: {len(delivered)} delivered in the order sent")
 
 
 def bounded(history: History, *, job: str, limit: int) -> CheckResult:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, countOf
 from typing import Iterable, Mapping
 
 from palm.sim.history import History
@@ -75,7 +75,7 @@ class Coverage:
         run has produced. The probability is estimated with the Good-Turing estimator.
         """
         observations = sum(sum(counts.values()) for counts in self._seen.values())
-        once = sum(_count_seen_in(counts, 1) for counts in self._seen.values())
+        once = sum(countOf(counts.values(), 1) for counts in self._seen.values())
         return once / observations if observations else 1.0
 
     def __str__(self) -> str:
@@ -91,9 +91,5 @@ class Coverage:
 
 
 def _chao_estimate(counts: Counter[Combination], runs: int) -> float:
-    once, twice = _count_seen_in(counts, 1), _count_seen_in(counts, 2)
+    once, twice = countOf(counts.values(), 1), countOf(counts.values(), 2)
     return (runs - 1) / runs * once * (once - 1) / (2 * (twice + 1))
-
-
-def _count_seen_in(counts: Counter[Combination], runs: int) -> int:
-    return sum(1 for times in counts.values() if times == runs)

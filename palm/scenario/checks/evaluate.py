@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
-from typing import Any, Iterable, Mapping, Sequence
+from dataclasses import fields, replace
+from typing import Any, Callable, Iterable, Mapping, Sequence
 
 from palm.errors import HarnessError
 from palm.scenario.checks.checkers import (
@@ -64,6 +64,20 @@ from palm.scenario.sources import CodeRef
 from palm.sim.history import History, Interval, ProgramEnd
 from palm.sim.user_code.server_files import load_function, services_reachable
 from palm.sim.user_code.user_files import describe_error
+
+_PLAIN_CHECKERS: Mapping[type[Check], Callable[..., CheckResult]] = {
+    Bounded: bounded,
+    Converged: converged,
+    Drained: drained,
+    ExpectedResults: results,
+    Goodput: goodput,
+    InOrder: in_order,
+    Latency: latency,
+    NoOrphans: no_orphans,
+    OneHolder: one_holder,
+    StaleRoute: stale_route,
+}
+"""The functions that take a history, and the fields of their check as keyword arguments."""
 
 
 def evaluate_checks(scenario: Scenario, history: History) -> list[CheckResult]:
@@ -192,22 +206,8 @@ def _call_checker(
             return conserved(history, jobs=[job])
         case ExactlyOnce(job=job):
             return exactly_once(history, job=job, count=_job_of(jobs, job).messages.count)
-        case ExpectedResults(job=job, expected=expected):
-            return results(history, job=job, expected=expected)
-        case InOrder(job=job):
-            return in_order(history, job=job)
-        case Bounded(job=job, limit=limit):
-            return bounded(history, job=job, limit=limit)
-        case Drained(job=job, within_ns=within, after=after):
-            return drained(history, job=job, within_ns=within, after=after)
         case Registered(servers=servers, within_ns=within, after=after):
             return registered(history, sizes={name: sizes[name] for name in servers}, within_ns=within, after=after)
-        case Latency(job=job, p50_ns=p50, p99_ns=p99, outside=outside):
-            return latency(history, job=job, p50_ns=p50, p99_ns=p99, outside=outside)
-        case NoOrphans():
-            return no_orphans(history)
-        case OneHolder(server=server, fenced=fenced):
-            return one_holder(history, server=server, fenced=fenced)
         case Linearizable(workload=use):
             return store_linearizable(history, use=use)
         case AtMostOnce(job=job):
@@ -219,15 +219,10 @@ def _call_checker(
             deadline = _job_of(jobs, job).deadline_ns
             assert deadline is not None, "the references were checked"
             return deadline_honest(history, job=job, deadline_ns=deadline, grace_ns=grace)
-        case Goodput(job=job, min_rate=min_rate, during=during):
-            return goodput(history, job=job, min_rate=min_rate, during=during)
-        case StaleRoute(server=server, within_ns=within):
-            return stale_route(history, server=server, within_ns=within)
-        case Converged(within_ns=within, after=after):
-            return converged(history, within_ns=within, after=after)
         case Custom(run=function):
             return _run_custom_check(function, history)
-    raise AssertionError(f"{check} is listed in CHECKS but not handled here")
+    settings = {field.name: getattr(check, field.name) for field in fields(check)}
+    return _PLAIN_CHECKERS[type(check)](history, **settings)
 
 
 def _job_of(jobs: Mapping[str, JobBlock], instance_name: str) -> JobBlock:

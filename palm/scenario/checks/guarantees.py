@@ -21,7 +21,7 @@ from palm.scenario.checks.verdict import (
     window_after,
 )
 from palm.scenario.units import Rate, format_duration, format_seconds
-from palm.sim.history import ENDS, OVERLOADED, Entry, EntryKind, History
+from palm.sim.history import ENDS, OVERLOADED, EntryKind, History
 
 REMOVAL_EVENTS = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
 
@@ -69,29 +69,22 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
     """
     sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
     max_elapsed_ns = 0
+    deadline = f"its deadline is {format_duration(deadline_ns)}"
     for entry in job_entries(history, job, *ENDS):
         elapsed_ns = entry.at - sent.pop(entry.sequence, entry.at)
         max_elapsed_ns = max(max_elapsed_ns, elapsed_ns)
         if elapsed_ns > deadline_ns + grace_ns:
             return broken(
-                f"{describe_message(entry)} ended as {entry.kind.value} after {format_ms(elapsed_ns)}: "
-                f"{_describe_deadline(deadline_ns)}"
+                f"{describe_message(entry)} ended as {entry.kind.value} after {format_ms(elapsed_ns)}: {deadline}"
             )
         if entry.kind is EntryKind.EXPIRED and elapsed_ns < deadline_ns and entry.detail != OVERLOADED:
             return broken(
-                f"{describe_message(entry)} expired after {format_ms(elapsed_ns)}, which is too early: "
-                f"{_describe_deadline(deadline_ns)}"
+                f"{describe_message(entry)} expired after {format_ms(elapsed_ns)}, which is too early: {deadline}"
             )
     unfinished = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
     if unfinished:
         return broken(f"{job}: never ended, though their deadline has passed: {format_examples(unfinished)}")
-    return holds(
-        f"{job}: the slowest message ended after {format_ms(max_elapsed_ns)}; {_describe_deadline(deadline_ns)}"
-    )
-
-
-def _describe_deadline(deadline_ns: int) -> str:
-    return f"its deadline is {format_duration(deadline_ns)}"
+    return holds(f"{job}: the slowest message ended after {format_ms(max_elapsed_ns)}; {deadline}")
 
 
 def goodput(history: History, *, job: str, min_rate: Rate, during: str | None) -> CheckResult:
@@ -151,13 +144,12 @@ def converged(history: History, *, within_ns: int, after: str | None) -> CheckRe
     if not comparisons:
         return inconclusive("registry views were not recorded")
     before = [entry for entry in comparisons if entry.at <= span.start]
-    stale: Entry | None = None
-    for entry in [*before[-1:], *(entry for entry in comparisons if span.start < entry.at <= span.end)]:
+    during = [*before[-1:], *(entry for entry in comparisons if span.start < entry.at <= span.end)]
+    for entry in during:
         if entry.kind is EntryKind.CONVERGED:
             at = max(entry.at, span.start)
             return holds(
                 f"all views agreed at {format_seconds(at)}, {format_ms(at - span.start)} after {after or 'the start'}"
             )
-        stale = entry
-    detail = stale.detail if stale is not None else "no views were recorded"
+    detail = during[-1].detail if during else "no views were recorded"
     return missed_deadline(f"views differ: {detail}", span, history)
