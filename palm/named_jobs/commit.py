@@ -57,7 +57,7 @@ from palm.named_jobs.records import (
     results_of,
     select_ids,
 )
-from palm.named_jobs.rejections import MessageResults, save_rejections, take_queued_results
+from palm.named_jobs.rejections import MessageResults, save_emitted, save_rejections, take_queued_results
 from palm.named_jobs.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import select_records
 from palm.payloads.declared import StringForm
@@ -310,9 +310,8 @@ class Commit:
         shared, retried = self._shared, self._retried
         errors: dict[int, PalmError] = {}
         if not self._has_single_results:
-            for sequence, ending in chain(zip(self._sequences, self._endings, strict=True), retried.items()):
-                if isinstance(ending, PalmError):
-                    errors[sequence] = ending
+            pairs = chain(zip(self._sequences, self._endings, strict=True), retried.items())
+            errors = {sequence: ending for sequence, ending in pairs if isinstance(ending, PalmError)}
         errors |= rejected
 
         # The slices are copies, so appending to them leaves the pending work unchanged.
@@ -340,18 +339,7 @@ class Commit:
         counts["delivered"] = len(self._endings) + len(retried) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
         if self._emitted:
-            self._write_emitted(tx)
-
-    def _write_emitted(self, tx: Transaction) -> None:
-        entries, failures = [], 0
-        for id, result in self._emitted:
-            if isinstance(result, PalmError):
-                entries.append((id, pack_error(result), True))
-                failures += 1
-            else:
-                entries.append((id, result, False))
-        row = [self._id, self._number, time.time(), failures, pack(entries)]
-        tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
+            save_emitted(tx, self._id, self._number, self._emitted)
 
     def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], state: str, counts: Counter[str]) -> None:
         if errors:
@@ -521,10 +509,7 @@ def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
 
 def _form_of(reports: list[Progress], default: StringForm) -> StringForm:
     """Return the encoding of string results. A report without results does not know it."""
-    for progress in reports:
-        if progress.endings or progress.emitted:
-            return progress.form
-    return default
+    return next((progress.form for progress in reports if progress.endings or progress.emitted), default)
 
 
 def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:

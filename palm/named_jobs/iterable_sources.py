@@ -60,6 +60,11 @@ def sinks_of(into: Any) -> list[Sink]:
     return sinks
 
 
+def hooks_of(source_or_sink: object) -> Connector:
+    """Return the object itself if it is a `Connector`, and otherwise one whose `open` and other hooks do nothing."""
+    return source_or_sink if isinstance(source_or_sink, Connector) else Connector()
+
+
 def description_of(connector: object) -> str:
     describe = getattr(connector, "describe", None)
     return escape_for_storage(str(describe()) if callable(describe) else type(connector).__name__)
@@ -110,7 +115,6 @@ class SequenceSource(Connector):
 
     def __init__(self, items: Sequence[Any]) -> None:
         self._items = items
-        self._is_builtin = type(items) in (list, tuple, range)
 
     def describe(self) -> str:
         count = len(self._items)
@@ -135,7 +139,7 @@ class SequenceSource(Connector):
         """Do nothing, because the items of an in-memory sequence need no acknowledgement."""
 
     def _slice(self, start: int, stop: int, step: int = 1) -> Sequence[Any]:
-        if self._is_builtin:
+        if type(self._items) in (list, tuple, range):
             return self._items[start:stop:step]
         return [self._items[index] for index in range(start, min(stop, len(self._items)), step)]
 

@@ -240,8 +240,7 @@ class JobTypes:
         return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
-        stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)
-        self.saved = stored or self.saved
+        self.saved = StateTable(job, SOURCE_TYPES_STAGE).get(tx, _SOURCE_TYPES_KEY) or self.saved
         self.source, self.marked = msgspec.json.decode(self.saved)
 
     def add_dumped(self, dumped: bytes) -> None:

@@ -21,7 +21,7 @@ from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.job_types import DIRECT_STAGE, HOLDER_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
-from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState
+from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
@@ -309,20 +309,14 @@ class NamedJobs:
 
     def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
         """Yield the results that belong to no single message, followed by those that a sink has rejected."""
-        number = 0
         with self._transaction(read_only=True) as tx:
             rejected = load_rejected_results(tx, job.id)
         rejected_ids = {id for id, _, _ in rejected}
-        while True:
-            with self._transaction(read_only=True) as tx:
-                rows = tx.execute(
-                    "SELECT number, data FROM palm_emitted WHERE job = ? AND number > ? AND failures >= ? "
-                    "ORDER BY number LIMIT 1",
-                    [job.id, number, int(only_failures)],
-                )
-            if not rows:
-                break
-            [(number, data)] = rows
+        query = (
+            "SELECT number, data FROM palm_emitted "
+            f"WHERE job = ? AND number > ? AND failures >= {int(only_failures)} ORDER BY number LIMIT 1"
+        )
+        for [(_, data)] in read_pages(self._transaction, query, job.id):
             yield [
                 Outcome(None, None, [] if is_error else [value], unpack_error(value) if is_error else None, id)
                 for id, value, is_error in unpack(data)
@@ -333,17 +327,11 @@ class NamedJobs:
 
     def _failed_step_pages(self, job: JobInfo) -> Iterator[Sequence[Outcome]]:
         """Yield the failures without a message at a timed stage or after it."""
-        number = 0
-        while True:
-            with self._transaction(read_only=True) as tx:
-                rows = tx.execute(
-                    "SELECT number, id, payload, error FROM palm_stream_failures WHERE job = ? AND number > ? "
-                    f"AND is_queued = 0 AND {RETRIABLE_STEPS} ORDER BY number LIMIT {PAGE_ROWS}",
-                    [job.id, number],
-                )
-            if not rows:
-                return
-            number = rows[-1][0]
+        query = (
+            "SELECT number, id, payload, error FROM palm_stream_failures WHERE job = ? AND number > ? "
+            f"AND is_queued = 0 AND {RETRIABLE_STEPS} ORDER BY number LIMIT {PAGE_ROWS}"
+        )
+        for rows in read_pages(self._transaction, query, job.id):
             yield [Outcome(None, payload, [], unpack_error(error), id) for _, id, payload, error in rows]
 
     def _get(self, tx: Transaction, name: str) -> JobInfo:

@@ -7,7 +7,7 @@ each source. A partition of the merge is a pair of a source's name and that sour
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,7 +19,7 @@ from palm.core.backoff import Backoff
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest, JobChanged
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
-from palm.named_jobs.iterable_sources import batch_of, description_of, source_of
+from palm.named_jobs.iterable_sources import batch_of, description_of, hooks_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.progress import CaughtUp
 from palm.named_jobs.records import BYTES, Snapshot, encode_payloads
@@ -210,9 +210,8 @@ class _Feed:
         shared, source, empty_reads = self._shared, self._source, 0
         if isinstance(source, IterableSource):
             source.start(shared, self._place.position, self._place.is_finished)
-        if isinstance(source, Connector):
-            source.open(self._job)
-        try:
+        hooks_of(source).open(self._job)
+        with closing(hooks_of(source)):
             while True:
                 shared.wait(lambda: self._is_interrupted() or self._can_read())
                 is_last = self.is_closing  # read first, because the last acknowledgement comes before it
@@ -225,9 +224,6 @@ class _Feed:
                     empty_reads = 0 if self._fetch() else empty_reads + 1
                 if empty_reads:
                     shared.wait(self._is_interrupted, EMPTY_READ_BACKOFF.delay_ns(empty_reads) / 1e9)
-        finally:
-            if isinstance(source, Connector):
-                source.close()
 
     def _is_interrupted(self) -> bool:
         return self.is_closing or self.ackable != self._acked

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from itertools import chain
 from typing import Any, Callable, Sequence
@@ -9,8 +10,8 @@ from typing import Any, Callable, Sequence
 import msgspec
 
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import Connector, JobContext, Output, Sink
-from palm.named_jobs.iterable_sources import description_of
+from palm.named_jobs.connector import JobContext, Output, Sink
+from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import pack_error, result_ids, results_of
@@ -87,18 +88,13 @@ class OutboxWriter:
         self._sink = sink
 
     def run(self, context: JobContext) -> None:
-        shared, sink = self._shared, self._sink
-        if isinstance(sink, Connector):
-            shared.retry(partial(sink.open, context), START_RETRY_S)
-        try:
+        shared, sink = self._shared, hooks_of(self._sink)
+        shared.retry(partial(sink.open, context), START_RETRY_S)
+        with closing(sink):
             shared.mark_opened()
             shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
-            self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
-            if isinstance(sink, Connector):
-                shared.retry(sink.finish)
-        finally:
-            if isinstance(sink, Connector):
-                sink.close()
+            self._write_all(sink.linger_s)
+            shared.retry(sink.finish)
 
     def _write_all(self, linger_s: float) -> None:
         shared, outbox_bytes, index = self._shared, self._shared.outbox_bytes, self._index

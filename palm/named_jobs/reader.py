@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Iterator, Sequence
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
-from palm.named_jobs.connector import Connector, JobContext, RecordBatch, Source
-from palm.named_jobs.iterable_sources import batch_of
+from palm.named_jobs.connector import JobContext, RecordBatch, Source
+from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.merge import Merge
@@ -64,9 +64,8 @@ class Reader:
             source.start(shared, self._position, self._is_read)
         if isinstance(source, Merge):
             source.start(shared, self._position, context)
-        if isinstance(source, Connector):
-            source.open(context)
-        try:
+        hooks_of(source).open(context)
+        with closing(hooks_of(source)):
             shared.wait(lambda: not shared.pending_opens)
             self._resume()
             self._read_all()
@@ -74,9 +73,6 @@ class Reader:
                 self._ack()
                 shared.wait(lambda: shared.is_draining or self._can_ack())
             self._ack()
-        finally:
-            if isinstance(source, Connector):
-                source.close()
 
     # -- messages that are already in the journal ---------------------------------------------------------------------
 

@@ -23,7 +23,8 @@ from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest, PalmError
-from palm.named_jobs.connector import Connector, Sink
+from palm.named_jobs.connector import Sink
+from palm.named_jobs.iterable_sources import hooks_of
 from palm.named_jobs.job_types import REDUCTION_STAGE
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Ending, Progress
@@ -148,7 +149,7 @@ class ReductionSender:
     # -- the history --------------------------------------------------------------------------------------------------
 
     def _load_history(self, tx: Transaction) -> _History:
-        if stored := self._states.load(tx, [_HISTORY_KEY]).get(_HISTORY_KEY):
+        if stored := self._states.get(tx, _HISTORY_KEY):
             return msgspec.msgpack.decode(stored, type=_History)
         return _History(None if self._job.ledger.delivered else set())  # releases up to 0.6.0 store no keys
 
@@ -178,8 +179,7 @@ class ReductionSender:
         )
         if shows_all_keys and earlier_keys is not None and earlier_keys.isdisjoint(key[1] for key in keys if key):
             return False
-        sinks = [sink for sink in self._sinks if isinstance(sink, Connector)]
-        return any(self._shared.retry(partial(sink.replaces_by_key, results)) for sink in sinks)
+        return any(self._shared.retry(partial(hooks_of(sink).replaces_by_key, results)) for sink in self._sinks)
 
     def _postpone(self, messages: set[int]) -> None:
         """Discard this pass. The runner starts another without these messages, and then one for them."""

@@ -8,6 +8,7 @@ journal's database did, and then no sink has the result.
 from __future__ import annotations
 
 import time
+from operator import itemgetter
 from typing import Sequence
 
 import msgspec
@@ -60,9 +61,14 @@ def save_failed_results(tx: Transaction, job: int, errors: Sequence[tuple[str, P
     """Store the id and error of each failed key of a reduction, instead of those of an earlier run."""
     tx.execute("DELETE FROM palm_emitted WHERE job = ? AND number = ?", [job, FAILED_RESULTS_NUMBER])
     if errors:
-        data = pack([(id, pack_error(error), True) for id, error in errors])
-        row = [job, FAILED_RESULTS_NUMBER, time.time(), len(errors), data]
-        tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
+        save_emitted(tx, job, FAILED_RESULTS_NUMBER, errors)
+
+
+def save_emitted(tx: Transaction, job: int, number: int, emitted: Sequence[tuple[str, bytes | PalmError]]) -> None:
+    """Store results and errors that belong to no message in one row, as triples of an id, a value and `is_error`."""
+    entries = [(id, pack_error(one), True) if isinstance(one, PalmError) else (id, one, False) for id, one in emitted]
+    failures = sum(map(itemgetter(2), entries))
+    tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", [job, number, time.time(), failures, pack(entries)])
 
 
 def load_rejected_results(tx: Transaction, job: int) -> list[tuple[str, bytes, PalmError | None]]:

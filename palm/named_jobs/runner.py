@@ -17,7 +17,7 @@ from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, JobContext, Sink, Source
-from palm.named_jobs.iterable_sources import description_of
+from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
@@ -138,8 +138,7 @@ class NamedJobRunner:
             raise client_closed_error()
         if self.is_cancelled:
             raise JobStopped("interrupted")
-        if isinstance(self._spec.source, Connector):
-            self._spec.source.check_wanted()
+        hooks_of(self._spec.source).check_wanted()
 
     # -- claiming the job ---------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, count, cycle
 from typing import Any, Callable, Literal, Sequence
@@ -182,10 +183,8 @@ class _Partition:
     def on_ending(self, ending: Ending) -> None:
         self._failed_try = None
         if not isinstance(ending, PalmError):
-            try:
+            with suppress(ValueError):
                 return self._on_reply(decode_reply(ending if isinstance(ending, bytes) else b"".join(ending)))
-            except ValueError:
-                pass
         if len(self.sent) > 1:
             self._isolate_until = self._next + len(self.sent)
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -20,7 +21,7 @@ from palm.named_jobs.streams.tables import BEFORE_ALL, TIMED_STATE, TIMERS, Stat
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.payloads.codecs import BadPayload, codec_of
 from palm.payloads.json_codec import encode_json
-from palm.ports.journal import Journal, Transaction, timed_transaction
+from palm.ports.journal import Journal, Row, Transaction, timed_transaction
 
 PAGE_ROWS = 1000
 
@@ -179,17 +180,11 @@ class StreamState:
         Returns:
             An iterator of events, oldest first.
         """
-        number = 0
-        while True:
-            with self._transaction(read_only=True) as tx:
-                rows = tx.execute(
-                    "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
-                    "WHERE job = ? AND number > ? AND is_queued <> ? ORDER BY number LIMIT ?",
-                    [self._job, number, IS_POSTPONED, PAGE_ROWS],
-                )
-            if not rows:
-                return
-            number = rows[-1][0]
+        query = (
+            "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
+            f"WHERE job = ? AND number > ? AND is_queued <> {IS_POSTPONED} ORDER BY number LIMIT {PAGE_ROWS}"
+        )
+        for rows in read_pages(self._transaction, query, self._job):
             for _, id, sequence, stage, payload, error in rows:
                 yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
 
@@ -210,6 +205,21 @@ class StreamState:
             choices = ", ".join(f"{names[index]!r} (index {index})" for index in indexes)
             raise BadRequest(f"the job has several {kind} stages: choose one with stage=, from {choices}")
         return indexes[0] if indexes else None
+
+
+def read_pages(begin: Callable[..., AbstractContextManager[Transaction]], query: str, job: int) -> Iterator[list[Row]]:
+    """Yield the rows of a query in pages, each from its own short transaction.
+
+    The first column must be an ascending number. The query's parameters are the job and the last number so far.
+    """
+    number = 0
+    while True:
+        with begin(read_only=True) as tx:
+            rows = tx.execute(query, [job, number])
+        if not rows:
+            return
+        number = rows[-1][0]
+        yield rows
 
 
 def _decode_state(window_end: int, state: bytes, returns: Any) -> Any:
