@@ -130,7 +130,7 @@ def test_explanation_names_the_lines_in_a_library(check_code, tmp_path):
 
 @pytest.mark.long
 def test_accepted_error_hides_no_other(check_code):
-    [seen] = check_code(JOBS, "--json", "--max-runs=30").report["errors"]
+    [seen] = check_code(JOBS, "--json", "--max-runs=60").report["errors"]
     accepted = check_code(f"# moved down a line\n{JOBS}", "--json", "--accept", seen["id"], "--max-runs=110")
     assert (accepted.returncode, accepted.report["accepted"]) == (0, [seen["id"]]), accepted.stdout
     [other] = check_code(JOBS.replace('b"done"', 'b"corrupt", b"done"'), "--json", "--max-runs=90").report["errors"]
