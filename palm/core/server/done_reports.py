@@ -96,6 +96,8 @@ class DoneReporter:
         if changed is not None:
             if now >= changed.report_at or changed.unreported - changed.held > changed.largest_report:
                 return True
+            if changed.failed and not changed.held:  # the sender is waiting for it, as `due_reports` explains
+                return True
             if deadline is None or changed.report_at < deadline:
                 self.deadline = changed.report_at
         return deadline is not None and now >= deadline

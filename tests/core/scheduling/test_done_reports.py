@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from dataclasses import replace
 
 from hypothesis import given
@@ -161,3 +162,21 @@ def test_delayed_reports_to_all_senders_share_one_timer() -> None:
     assert finish(CLIENT, 8) + finish(OTHER_CLIENT, 9) == []
     assert reporter.deadline == BEGIN + REPORT_INTERVAL_NS
     assert reporter.due_reports(BEGIN + REPORT_INTERVAL_NS) == reports and reporter.deadline is None
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.booleans(), st.integers(0, REPORT_INTERVAL_NS)), max_size=12))
+def test_shortcut_misses_no_report_that_is_due(steps: list[tuple[int, bool, int]]) -> None:
+    """The fast path asks `has_due_reports` after each success, and the usual path handles the failures."""
+    pair = Pair()
+    pair.send(4)
+    pair.finish(4)  # smaller reports are delayed from now on
+    for arrivals, fails, wait_ns in steps:
+        pair.now += wait_ns
+        pair.send(max(arrivals, not pair.held))
+        counter = pair.held.pop()
+        counter.failed += fails
+        pair.reporter.record_finished(counter, 1)
+        is_asked = fails or pair.reporter.has_due_reports(counter, pair.now)
+        assert is_asked or not deepcopy(pair.reporter).due_reports(pair.now)
+        if is_asked:
+            pair.reports()
