@@ -101,6 +101,7 @@ class CsvRows:
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self.text = text
+        self.seek = text.seek
         self._options = options
         self._reopen = reopen
         self._row_lines: list[str] = []
@@ -190,9 +191,6 @@ class CsvRows:
 
     def tell(self) -> Any:
         return None if self._pending_lines else self.text.tell()
-
-    def seek(self, offset: Any) -> None:
-        self.text.seek(offset)
 
     # -- cells --------------------------------------------------------------------------------------------------------
 

@@ -94,29 +94,28 @@ class FileSink:
             # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
             # the journal has lost the record of that merge.
             if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
-                self._leave_marker("append")
-            self._leave_marker(OPENED_MARKER)
+                self._write_bytes(f"{self.scratch}/append", b"")
+            self._write_bytes(f"{self.scratch}/{OPENED_MARKER}", b"")
 
     def write(self, output: Output) -> None:
         with self._translate_errors():
             if self.format == "whole":
-                for name, payload in zip([*map(self._name_for, output.ids)], output.payloads, strict=True):
-                    with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
-                        file.write(payload)
+                names = [file_name_for(self._target, id) for id in output.ids]
+                for name, payload in zip(names, output.payloads, strict=True):
+                    self._write_bytes(name, payload)
                 return
             lines = encode_lines(output, self.format)
             self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)
             if self._is_single_file:
-                with self._location.open_for_writing(f"{self.scratch}/{output.id}.part", self.scratch) as file:
-                    file.write(lines)
+                self._write_bytes(f"{self.scratch}/{output.id}.part", lines)
                 return
-            name = self._name_for(f"{self._job.token}-{output.id}")
-            if self.format == "parquet":
-                self._add_parquet_file(name, lines, output.types)
-                return
-            self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
+            name = file_name_for(self._target, f"{self._job.token}-{output.id}")
+            if self.format == "parquet":  # the files share a schema
+                self._write_bytes(name, self._folder_schema().encode(lines, self._written_files(output.types)))
+            else:
+                self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
 
     def _warn_of_pairs(self) -> None:
         if self.format in ("csv", "parquet") and self._job.types:
@@ -133,9 +132,7 @@ class FileSink:
                 self._location.url,
             )
 
-    def _add_parquet_file(self, name: str, lines: bytes, types: ColumnType) -> None:
-        """Write one of several files, with the schema that they share."""
-        content = self._folder_schema().encode(lines, self._written_files(types))
+    def _write_bytes(self, name: str, content: bytes) -> None:
         with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
             file.write(content)
 
@@ -170,7 +167,7 @@ class FileSink:
         self._warn_of_pairs()
         final = f"{self.scratch}/0-{quote(id, safe='')}.part"  # sorts before the part of any commit
         if not self._is_single_file:
-            final = self._name_for(id if self.format == "whole" else f"{self._job.token}-{id}")
+            final = file_name_for(self._target, id if self.format == "whole" else f"{self._job.token}-{id}")
         with self._translate_errors():
             try:
                 self._location.rename(f"{self.scratch}/{name}", final)
@@ -265,10 +262,6 @@ class FileSink:
                 self._csv.formula,
             )
 
-    def _leave_marker(self, name: str) -> None:
-        with self._location.open_for_writing(f"{self.scratch}/{name}", self.scratch):
-            pass
-
     def _has_outputs(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:
             return bool(tx.execute("SELECT 1 FROM palm_sinks WHERE job = ? LIMIT 1", [self._job.id]))
@@ -298,9 +291,6 @@ class FileSink:
             )
         if not changed:
             raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
-
-    def _name_for(self, id: str) -> str:
-        return file_name_for(self._target, id)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:

@@ -209,9 +209,7 @@ class FileSource:
         self._reader, self._format = open_reader(
             self._location, file.name, self._options, self._types, fields, self._stack
         )
-        self._constants = {}
-        if self._format in ("csv", "jsonl", "parquet"):
-            self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
+        self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
         return True
 
     def _version(self, file: FileInfo) -> str:

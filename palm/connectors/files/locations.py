@@ -14,7 +14,7 @@ import os
 import posixpath
 import re
 import uuid
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
@@ -239,12 +239,11 @@ class Location:
         if self._has_buckets:
             bucket = self.root.partition("/")[0]
             try:
-                with self._naming_cause(""):
+                # Credentials for one prefix may not ask about the bucket.
+                with suppress(PermissionError), self._naming_cause(""):
                     self.fs.info(bucket)
             except FileNotFoundError:
                 return f"the bucket {bucket!r}"
-            except PermissionError:
-                pass  # credentials for one prefix may not ask about the bucket
         return None
 
     def is_in_empty_directory(self) -> bool:
@@ -292,12 +291,11 @@ class Location:
         options = {"filename": stem} if compression == "zip" else {}
         self._make_parent(temporary)
         try:
-            with self._open(temporary, "wb") as file:
-                if compression:
-                    with _codec(compression)(file, mode="wb", **options) as compressed:
-                        yield compressed
-                else:
-                    yield file
+            with (
+                self._open(temporary, "wb") as file,
+                _codec(compression)(file, mode="wb", **options) if compression else nullcontext(file) as output,
+            ):
+                yield output
             self._sync(temporary)
             self.rename(temporary, name)
         except BaseException:  # re-raised

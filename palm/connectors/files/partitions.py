@@ -33,7 +33,9 @@ class Partitions:
     def columns_of(
         self, name: str, format: Format, options: ReadOptions, hinted_fields: Callable[[], Mapping[str, Field]]
     ) -> dict[str, Any]:
-        """Return the value of each partition column for one file."""
+        """Return the value of each partition column for one file. Only formats with rows have any."""
+        if format in ("lines", "whole"):
+            return {}
         columns: dict[str, Any] = {}
         for column, cell in _cells_in(name).items():
             field = Field("string" if format == "csv" or column in self.text_columns else "int64", True)

@@ -128,6 +128,7 @@ class _Lines:
 
     def __init__(self, text: TextFile, *, is_json: bool) -> None:
         self.text = text
+        self.tell, self.seek = text.tell, text.seek
         self._is_json = is_json
 
     def read(self, count: int, size_bytes: int) -> Block:
@@ -167,12 +168,6 @@ class _Lines:
                 except (ValueError, RecursionError) as error:
                     records[number] = self.text.unreadable(number, line, str(error))
         return records
-
-    def tell(self) -> Any:
-        return self.text.tell()
-
-    def seek(self, offset: Any) -> None:
-        self.text.seek(offset)
 
 
 class _WholeFile:

@@ -218,9 +218,15 @@ class Calls:
                 indexes += [index] * len(results)
         invoke = self._invoke_for(rows, stage, payloads, indexes, parts)
         running = self._running[invoke.invoke_id] = _Running(
-            block, invoke.invoke_id, self._sequences - len(invoke.batch), sum(map(len, payloads)), len(payloads)
+            block,
+            invoke.invoke_id,
+            first_sequence=self._sequences - len(invoke.batch),
+            size_bytes=sum(map(len, payloads)),
+            unfinished=len(payloads),
+            outcomes=[None] * len(payloads),
+            indexes=indexes,
+            expires=invoke.expires,
         )
-        running.outcomes, running.indexes, running.expires = [None] * len(payloads), indexes, invoke.expires
         if payloads:
             self._host.submit(partial(self._submit, invoke))
         return running

@@ -34,13 +34,12 @@ _LONE_RETURN = re.compile(rb"\r(?!\n)")
 
 def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
     """Return up to `max_pieces` pieces of at most about `piece_bytes`, and the rest of the range."""
-    one = source.range
+    one, reader = source.range, source.reader
     count = ceil(one.size_bytes / piece_bytes)
     targets = [one.start.offset + one.size_bytes * number // count for number in range(1, min(count, max_pieces + 1))]
     starts = []
     if not source.options.chunk and piece_bytes >= 4 * SCAN_BYTES:  # only the reader knows where a chunk ends
-        is_parquet = isinstance(source.reader, ParquetRows)
-        starts = _rows_at(source, targets) if is_parquet else _scan(source, targets)
+        starts = _rows_at(one, reader.row_count, targets) if isinstance(reader, ParquetRows) else _scan(source, targets)
     if not starts:
         starts = _read_through(source, min(count, max_pieces), max_pieces * piece_bytes if count > max_pieces else inf)
     return [Split([piece]) for piece in _pieces(one, starts)]
@@ -85,11 +84,10 @@ def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Pos
     return starts + rest
 
 
-def _rows_at(source: RangeReader, targets: list[int]) -> list[Position]:
-    one, reader = source.range, source.reader
-    assert isinstance(reader, ParquetRows), "any row of a Parquet file can begin a piece"
+def _rows_at(one: FileRange, row_count: int, targets: list[int]) -> list[Position]:
+    """Return a row for each offset. Any row of a Parquet file can begin a piece."""
     first = max(1, one.start.line)
-    rows = (one.stop_line or reader.row_count + 1) - first
+    rows = (one.stop_line or row_count + 1) - first
     lines = {first + rows * (offset - one.start.offset) // one.size_bytes: offset for offset in targets}
     return [Position(line, line - 1, offset) for line, offset in lines.items() if line > first]
 

@@ -86,11 +86,9 @@ class FlatFunction:
             values=", ".join(variables) or "None",
         )
         free_bytes = max_result_bytes - sum(_FIELD_BYTES + len(name.encode()) for name in self.result_fields)
-        scope: dict[str, Any] = {"__name__": __name__, "Payload": payload, "Result": result}
+        scope: dict[str, Any] = {"__name__": __name__, "Payload": payload, "Result": result if free_bytes > 0 else None}
         scope |= {"new": object.__new__, "store": object.__setattr__, "isfinite": math.isfinite}
         scope["max_chars"] = free_bytes // (6 * len(variables) or 1)  # a character takes at most six bytes in JSON
-        if free_bytes <= 0:
-            scope["Result"] = None
         exec(source, scope)
         self.method = method
         self.flatten: Callable[[Any], tuple[Any, ...] | None] = scope["flatten"]

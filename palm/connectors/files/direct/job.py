@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import Files
-from palm.connectors.files.direct.plan import MAX_SPLIT_BYTES, MIN_SPLIT_BYTES, Change, Plan, grouped, load_failed_keys
+from palm.connectors.files.direct.plan import MAX_SPLIT_BYTES, MIN_SPLIT_BYTES, Plan, grouped, load_failed_keys
 from palm.connectors.files.direct.splits import Answer, Problem, Request, Split, Target, WrittenFile, encode_options
 from palm.connectors.files.file_sink import FileSink
 from palm.connectors.files.locations import Location
@@ -109,11 +109,12 @@ class DirectFiles(SplitSource):
         values["deadline"] = None  # it applies to each row
         self._options = _SplitOptions(**values)
         self._workers: set[str] = set()
-        self._problems: dict[str, tuple[Problem, float]] = {}
+        self._problems: dict[str, float] = {}
+        """When each avoided worker failed to reach the files."""
         self._queue: deque[bytes] = deque()
         """The keys of the splits that have not been sent, the next one first."""
-        self._in_flight: dict[int, bytes] = {}
-        self._sent_at: dict[bytes, float] = {}
+        self._in_flight: dict[int, tuple[bytes, float]] = {}
+        """The key of each split that has been sent, and when, by its sequence number."""
         self._sequences = count()
         self._bytes_per_s = 0.0
         self._is_started = self._needs_schema = False
@@ -143,7 +144,7 @@ class DirectFiles(SplitSource):
             for file in files:
                 self._file_sinks[file.sink].publish(file.name, file.id)
         if unpublished:
-            plan.commit(Change(published=list(unpublished)))
+            plan.commit(published=list(unpublished))
         self._count_workers()
         if time.monotonic() - self._allowed_at >= AVOID_S and not is_idle:
             raise self._missing_permission()
@@ -205,7 +206,7 @@ class DirectFiles(SplitSource):
             self._allowed_at = time.monotonic()
         with self._shared.changed:
             self._workers = {link.instance.peer for link in links if link.instance.runs_splits and not link.draining}
-            for peer, (_, since) in list(self._problems.items()):
+            for peer, since in list(self._problems.items()):
                 if time.monotonic() - since >= AVOID_S:
                     del self._problems[peer]
                     self._options.avoided.discard(Peer(peer))
@@ -234,9 +235,8 @@ class DirectFiles(SplitSource):
             if not self._queue:
                 return None
             key, sequence = self._queue.popleft(), next(self._sequences)
-            self._in_flight[sequence] = key
             request = self._request_for(self._plan.splits[key])
-            self._sent_at[key] = time.monotonic()
+            self._in_flight[sequence] = key, time.monotonic()
         return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
 
     @property
@@ -261,7 +261,7 @@ class DirectFiles(SplitSource):
     def _request_for(self, split: Split) -> Request:
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
         now, splits = time.monotonic(), self._plan.splits
-        running = [(splits[key].size_bytes, now - sent_at) for key, sent_at in self._sent_at.items() if key in splits]
+        running = [(splits[key].size_bytes, now - since) for key, since in self._in_flight.values() if key in splits]
         share_bytes = self._share_bytes(sum(min(size, self._bytes_per_s * ran_s) for size, ran_s in running))
         is_large = len(split.ranges) == 1 and split.size_bytes > 1.5 * share_bytes and not split.is_suspect
         targets = [
@@ -289,10 +289,10 @@ class DirectFiles(SplitSource):
 
     def _on_endings(self, _: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
         for sequence, ending in zip(sequences, endings, strict=True):
-            key = self._in_flight[sequence]
+            key = self._in_flight[sequence][0]
             keys = self._on_ending(key, self._plan.splits[key], ending)
             with self._shared.changed:
-                del self._in_flight[sequence], self._sent_at[key]
+                del self._in_flight[sequence]
                 self._queue.extendleft(reversed(keys))
                 self._shared.changed.notify_all()
 
@@ -300,7 +300,7 @@ class DirectFiles(SplitSource):
         """Commit the end of an attempt, and return the keys of the splits to send next."""
         if isinstance(ending, DeadLettered) and not split.evidence:
             evidence = str(ending).partition("(")[2].removesuffix(")")
-            return self._plan.commit(Change(key, [replace(split, evidence=evidence)]))
+            return self._plan.commit(key, [replace(split, evidence=evidence)])
         if isinstance(ending, PalmError):
             raise ending
         answer = msgspec.msgpack.decode(ending, type=Answer)  # type: ignore[arg-type]  # a split has one result
@@ -317,7 +317,7 @@ class DirectFiles(SplitSource):
         if answer.ran_s and self._is_probing:
             self._needs_schema = False  # even without results, or a strict filter would run on one worker
         self._shared.types.add_dumped(answer.types)
-        return self._plan.commit(Change(key, rest, answer))
+        return self._plan.commit(key, rest, answer)
 
     def _on_problem(self, key: bytes, peer: str, problem: Problem) -> None:
         """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
@@ -325,7 +325,7 @@ class DirectFiles(SplitSource):
             self._plan.check_files()
         self._count_workers()
         with self._shared.changed:
-            self._problems[peer] = problem, time.monotonic()
+            self._problems[peer] = time.monotonic()
             self._options.avoided.add(Peer(peer))
             if not problem.is_local or self._workers <= self._problems.keys():
                 error = _ERRORS.get(problem.error_class, ConnectorError)(problem.text)

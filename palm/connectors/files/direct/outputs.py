@@ -10,6 +10,7 @@ import os
 import re
 from functools import partial
 from itertools import chain
+from operator import methodcaller
 from typing import Any, BinaryIO, Callable, NamedTuple, Sequence
 
 import msgspec
@@ -19,7 +20,7 @@ from palm.connectors.files.direct.allowed import AllowedFiles
 from palm.connectors.files.direct.calls import FLAT, Outcome, classes_of
 from palm.connectors.files.direct.flat_rows import Fields
 from palm.connectors.files.direct.ranges import Rows
-from palm.connectors.files.direct.splits import Answer, Failed, FailedRow, Rejected, Target, WrittenFile
+from palm.connectors.files.direct.splits import Answer, Failed, FailedRow, Target, WrittenFile
 from palm.connectors.files.file_sink import OPENED_MARKER, file_name_for
 from palm.connectors.files.writers import encode_lines, write_file
 from palm.errors import BadRequest, ResultRejected
@@ -97,7 +98,7 @@ class Outputs:
         for sink in self._sinks:
             sink.flush()
 
-    def _fail(self, rows: Rows, index: int, cause: Unreadable | Failed | Rejected) -> None:
+    def _fail(self, rows: Rows, index: int, cause: Unreadable | Failed | dict[int, str]) -> None:
         record = rows.records[index]
         row = FailedRow(
             rows.id_of(index),
@@ -106,7 +107,7 @@ class Outputs:
             record.raw if isinstance(record, Unreadable) else record,
             escape_for_storage(cause.reason) if isinstance(cause, Unreadable) else None,
             cause if isinstance(cause, Failed) else None,
-            cause if isinstance(cause, Rejected) else None,
+            cause if isinstance(cause, dict) else {},
         )
         self._answer.failures.append(row)
         self._failure_bytes += len(row.payload) + (len(row.failed.failure) if row.failed else 0)
@@ -135,7 +136,7 @@ class Outputs:
             for number, reason in self._add_isolating(sink, messages, 0):
                 reasons.setdefault(number, {})[sink.index] = reason
         for number in sorted(reasons):
-            self._fail(messages[number].rows, messages[number].number, Rejected(reasons[number]))
+            self._fail(messages[number].rows, messages[number].number, reasons[number])
         self._answer.delivered -= len(reasons)
 
     def _payloads_of(self, rows: Rows, index: int, result: Any) -> Sequence[bytes]:
@@ -196,7 +197,7 @@ class SinkFiles:
             for id in output.ids:
                 file_name_for(self.location.pattern, id)
             for id, payload in output:
-                name = self.write(partial(_write_bytes, payload), self.location.pattern.replace("{id}", id))
+                name = self.write(methodcaller("write", payload), self.location.pattern.replace("{id}", id))
                 self._answer.files.append(WrittenFile(self.index, name, id))
             return
         lines = encode_lines(output, self.target.format)
@@ -275,7 +276,3 @@ class SinkFiles:
 def file_id(first_rows: Rows, number: int, name: str) -> str:
     """Return a unique id for an attempt's file. Ids sort in the order of the input."""
     return f"{first_rows.range.number:07}-{first_rows.lines[0]:011}-{number:04}-{name[:8]}"
-
-
-def _write_bytes(payload: bytes, file: BinaryIO) -> None:
-    file.write(payload)

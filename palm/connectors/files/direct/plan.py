@@ -7,7 +7,6 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from dataclasses import dataclass
 from functools import partial
 from math import ceil
 from typing import Any, Sequence
@@ -53,16 +52,6 @@ _FILES, _SPLIT, _UNPUBLISHED, _TABLE, _MERGING = range(2, 7)
 """The kinds of record, after `DIRECT_SHARE` and `DIRECT_REDUCES`. They take the place of a window's end."""
 
 _State = tuple[int, bytes, bytes | None]
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """Replaces the split with the key `ended` by others, and forgets the files that have been published."""
-
-    ended: bytes | None = None
-    splits: Sequence[Split] = ()
-    answer: Answer | None = None
-    published: Sequence[bytes] = ()
 
 
 class Plan:
@@ -112,7 +101,7 @@ class Plan:
                 (_FILES, b"", pack(self._files)),
                 (DIRECT_REDUCES, b"", b"1" if self._shared.is_reducing else None),
             ]
-            self.commit(Change(splits=grouped(Split(new), split_bytes)), states)
+            self.commit(splits=grouped(Split(new), split_bytes), others=states)
 
     @property
     def share_done(self) -> float:
@@ -155,7 +144,7 @@ class Plan:
         names, begun = {one.name for one in unread}, [one for one in split.ranges if one not in unread]
         if unread:
             files = [replace(one, version="") if one.name in names else one for one in self._files]
-            self.commit(Change(key, [replace(split, ranges=begun)] if begun else []), [(_FILES, b"", pack(files))])
+            self.commit(key, [replace(split, ranges=begun)] if begun else [], others=[(_FILES, b"", pack(files))])
 
     def add_merges(self, workers: int) -> list[bytes]:
         """Add the splits that merge the tables, unless they have been added before. Returns their keys."""
@@ -166,36 +155,46 @@ class Plan:
         count = min(PARTITIONS, max(ceil(size_bytes / MERGE_BYTES), min(workers, ceil(size_bytes / MIN_SPLIT_BYTES))))
         bounds = [(PARTITIONS * number // count, PARTITIONS * (number + 1) // count) for number in range(count)]
         splits = [Split(partitions=list(range(*pair))) for pair in bounds]
-        return self.commit(Change(splits=splits), [(_MERGING, b"", b"")])
+        return self.commit(splits=splits, others=[(_MERGING, b"", b"")])
 
     def slices_of(self, partitions: list[int]) -> list[list[Slice]]:
         tables = sorted(self._tables, key=lambda table: table.id) if partitions else []
         return [table.slices[partitions[0] : partitions[-1] + 1] for table in tables]
 
-    def commit(self, change: Change, others: Sequence[_State] = ()) -> list[bytes]:
-        """Apply a change, and queue it for the next commit. Returns the keys of its new splits."""
-        answer = change.answer or Answer()
-        added = {os.urandom(8): split for split in change.splits}
+    def commit(
+        self,
+        ended: bytes | None = None,
+        splits: Sequence[Split] = (),
+        answer: Answer | None = None,
+        *,
+        published: Sequence[bytes] = (),
+        others: Sequence[_State] = (),
+    ) -> list[bytes]:
+        """Replace the split with the key `ended` by `splits`, and forget the files that have been published. Queues
+        the change for the next commit, with the records `others`. Returns the keys of the new splits.
+        """
+        answer = answer or Answer()
+        added = {os.urandom(8): split for split in splits}
         states: list[_State] = [*others, *((_SPLIT, key, pack(split)) for key, split in added.items())]
-        states += [(_UNPUBLISHED, key, None) for key in change.published]
+        states += [(_UNPUBLISHED, key, None) for key in published]
         states += [(_TABLE, table.id.encode(), pack(table)) for table in answer.tables]
         rows = [row for row in answer.failures if row.file is not None]
         keys = [row for row in answer.failures if row.file is None]
         with self._shared.changed:
             first, delivered = self.rows, answer.delivered
-            if change.ended is not None:
-                ended = self.splits.pop(change.ended)
-                self.left_bytes -= ended.size_bytes
-                delivered = 0 if ended.partitions else delivered  # the ledger counts rows, and not keys
-                states.append((_SPLIT, change.ended, None))
+            if ended is not None:
+                old = self.splits.pop(ended)
+                self.left_bytes -= old.size_bytes
+                delivered = 0 if old.partitions else delivered  # the ledger counts rows, and not keys
+                states.append((_SPLIT, ended, None))
                 if answer.files:
-                    self.unpublished[change.ended] = answer.files
-                    states.append((_UNPUBLISHED, change.ended, pack(answer.files)))
-            for key in change.published:
+                    self.unpublished[ended] = answer.files
+                    states.append((_UNPUBLISHED, ended, pack(answer.files)))
+            for key in published:
                 del self.unpublished[key]
             self.splits |= added
             self._tables += answer.tables
-            self.left_bytes += sum(split.size_bytes for split in change.splits)
+            self.left_bytes += sum(split.size_bytes for split in splits)
             self.rows += delivered + len(rows)
             states.append((DIRECT_SHARE, b"", b"%.4f" % self.share_done))
             write = partial(self._write, states, first, delivered, rows, keys)
@@ -215,12 +214,12 @@ class Plan:
         job = self._context.id
         StateTable(job, DIRECT_STAGE).save(tx, states)
         counts = self._write_failures(tx, first, rows) if rows else Counter[str]()
-        if errors := [(row.id, self._error_of(row, None)) for row in keys if row.rejected is None]:
+        if errors := [(row.id, self._error_of(row, None)) for row in keys if not row.rejected]:
             save_failed_results(tx, job, [*load_failed_keys(job, tx), *errors])
             # As in an ordinary reduction, no row counts as delivered unless every key has a result.
             tx.execute("UPDATE palm_jobs SET delivered = 0 WHERE id = ?", [job])
         for row in keys:
-            for sink, reason in row.rejected.reasons.items() if row.rejected else ():
+            for sink, reason in row.rejected.items():
                 rejection = MessageResults(None, row.id, row.payload), ResultRejected(reason)
                 save_rejections(tx, job, sink, [rejection], False)
         tx.execute(
@@ -244,7 +243,7 @@ class Plan:
             failures.append((job, sequence, state, ledger_column_for(error), pack_error(error)))
         tx.executemany("INSERT INTO palm_failures VALUES (?, ?, ?, ?, ?)", failures)
         # A retry of a row that has results goes only to the sinks that have rejected them.
-        if rejected := {sequence: row.rejected.reasons for sequence, row in numbered.items() if row.rejected}:
+        if rejected := {sequence: row.rejected for sequence, row in numbered.items() if row.rejected}:
             results = pack((list(rejected), [()] * len(rejected)))
             tx.execute("INSERT INTO palm_results VALUES (?, ?, 0, ?)", [job, first, results])
             pairs = [(job, sequence, sink) for sequence, reasons in rejected.items() for sink in reasons]
@@ -255,8 +254,8 @@ class Plan:
         error: PalmError
         if row.failed is not None:
             error = error_of(sequence or 0, row.failed.status, row.failed.failure, self._context.route)
-        elif row.rejected is not None:
-            error = ResultRejected(next(iter(row.rejected.reasons.values())))
+        elif row.rejected:
+            error = ResultRejected(next(iter(row.rejected.values())))
         else:
             error = UnreadableRecord(row.unreadable)
         if isinstance(error, MessageFailed):

@@ -84,10 +84,8 @@ class RangeReader:
             return types.payload() or {}
 
         self.reader, self.format = open_reader(location, one.file, options, types, hinted_fields, stack)
-        self._constants: dict[str, Any] = {}
-        if self.format in ("csv", "jsonl", "parquet"):
-            partitions = Partitions([], request.text_columns)
-            self._constants = partitions.columns_of(one.file, self.format, options, hinted_fields)
+        partitions = Partitions([], request.text_columns)
+        self._constants = partitions.columns_of(one.file, self.format, options, hinted_fields)
         is_compressed = split_compression(one.file)[1] is not None
         self.runs_to_end = is_compressed or location.is_http or self.format == "whole"
         if one.start.mark is not None:

@@ -141,14 +141,12 @@ class Failed(Struct, frozen=True):
     failure: bytes
 
 
-class Rejected(Struct, frozen=True):
-    """The outcome of a message whose results some sinks have rejected, with the reason of each by its index."""
-
-    reasons: dict[int, str]
-
-
 class FailedRow(Struct, frozen=True):
-    """A row that the journal must store, or a key of a map-reduce if `file` is None. It has one of the three causes."""
+    """A row that the journal must store, or a key of a map-reduce if `file` is None. It has one of the three causes.
+
+    Attributes:
+        rejected: The reason of each sink that has rejected the row's results, by the sink's index.
+    """
 
     id: str
     file: str | None
@@ -156,7 +154,7 @@ class FailedRow(Struct, frozen=True):
     payload: bytes
     unreadable: str | None = None
     failed: Failed | None = None
-    rejected: Rejected | None = None
+    rejected: dict[int, str] = {}
 
 
 class WrittenFile(Struct, frozen=True):
