@@ -80,11 +80,10 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
     for process in processes:
         by_server.setdefault(process.server, []).append(process)
     clients = by_server.pop("", [])
-    handled = {name: sum(len(process.handled) for process in group) for name, group in by_server.items()}
     if not by_server:
         raise BadRecord("the recording contains only clients: record the servers too, with `palm run --record FILE`")
-    for name, count in handled.items():
-        if count < MIN_SAMPLES:
+    for name, group in by_server.items():
+        if (count := sum(len(process.handled) for process in group)) < MIN_SAMPLES:
             raise BadRecord(
                 f"{count} messages of server {name!r} were handled while it was recorded: "
                 f"at least {MIN_SAMPLES} are needed "
@@ -174,13 +173,11 @@ def as_yaml(calibration: Calibrated) -> str:
         f"# Fitted by `palm calibrate` to {calibration.seconds:.1f} s of a real run; a report on the fit is at the end."
     ]
     lines.append(f"palm: {VERSION}")
-    links = [("local", calibration.local), ('"* <-> *"', calibration.links)]
-    if any(fitted is not None for _, fitted in links):
+    if links := _fitted_only(("local", calibration.local), ('"* <-> *"', calibration.links)):
         lines.append("links:")
         for between, fitted in links:
-            if fitted is not None:
-                delay = format_distribution(fitted.best.distribution, _format_rounded)
-                lines += _wrap_line(f"  - {{between: {between}, delay: {delay}}}")
+            delay = format_distribution(fitted.best.distribution, _format_rounded)
+            lines += _wrap_line(f"  - {{between: {between}, delay: {delay}}}")
     if calibration.cores is not None:
         lines.append(f"cores: {calibration.cores}")
     lines.append("servers:")
@@ -220,13 +217,13 @@ def report(calibration: Calibrated) -> Iterator[str]:
 
 
 def _all_fits(calibration: Calibrated) -> Iterator[tuple[str, Fitted]]:
-    for label, fitted in (("local link", calibration.local), ("links", calibration.links)):
-        if fitted is not None:
-            yield label, fitted
+    yield from _fitted_only(("local link", calibration.local), ("links", calibration.links))
     for name, server in calibration.servers.items():
-        yield f"{name}: service", server.service
-        if server.handling is not None:
-            yield f"{name}: cpu.handling", server.handling
+        yield from _fitted_only((f"{name}: service", server.service), (f"{name}: cpu.handling", server.handling))
+
+
+def _fitted_only(*labelled: tuple[str, Fitted | None]) -> list[tuple[str, Fitted]]:
+    return [(label, fitted) for label, fitted in labelled if fitted is not None]
 
 
 def _ms(ns: int) -> str:

@@ -186,11 +186,10 @@ def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:
     running: dict[int, None] = {}
     for index, line in enumerate(lines[: event + 1]):
         record = json.loads(line)
-        if "call" in record:
-            if record["what"] == "took":
-                running[record["call"]] = None
-            elif record["what"] in ("returned", "ended") and index != event:
-                running.pop(record["call"], None)
+        if record.get("what") == "took":
+            running[record["call"]] = None
+        elif record.get("what") in ("returned", "ended") and index != event:
+            running.pop(record["call"], None)
     return list(running)
 
 

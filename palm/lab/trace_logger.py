@@ -15,7 +15,7 @@ import os
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from types import FrameType
@@ -62,7 +62,7 @@ class TraceLogger:
         self._write = write
         self._inspection = inspection
         self._lines = 0
-        self._calls = 0
+        self._calls = count()
 
     def log(self, line: str) -> None:
         self._write(f"{line}\n")
@@ -100,7 +100,7 @@ class TraceLogger:
         @functools.wraps(function)
         def plain_function(*payloads: bytes) -> Any:  # a reduce function takes two
             call = begin(payloads[0] if len(payloads) == 1 else payloads)
-            with _LineTracer(self._inspection, call):
+            with _LineTracer(self._inspection) if call in self._inspection.calls else nullcontext():
                 result = function(*payloads)
                 if isinstance(result, Iterator):
                     result = [log_call(call, "gave", item) for item in result]
@@ -111,8 +111,7 @@ class TraceLogger:
         return plain_function
 
     def _begin(self, instance: str, function: Function, payload: object) -> int:
-        call = self._calls
-        self._calls += 1
+        call = next(self._calls)
         self._log_call(instance, function, call, "took", payload)
         return call
 
@@ -132,18 +131,15 @@ class _LineTracer:
     order in both processes whose traces are compared.
     """
 
-    def __init__(self, inspection: Inspection, call: int) -> None:
+    def __init__(self, inspection: Inspection) -> None:
         self._inspection = inspection
-        self._is_selected = call in inspection.calls
         self._frames: dict[FrameType, tuple[int, dict[str, str]]] = {}
 
     def __enter__(self) -> None:
-        if self._is_selected:
-            sys.settrace(self._on_call)
+        sys.settrace(self._on_call)
 
     def __exit__(self, *error: object) -> None:
-        if self._is_selected:
-            sys.settrace(None)
+        sys.settrace(None)
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any] | None:
         if not is_user_file(frame.f_code.co_filename):

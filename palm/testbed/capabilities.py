@@ -124,8 +124,6 @@ def _unsupported_reason(step: Step, programs: list[str]) -> str | None:
 
 
 def _needs_several_members(step: Step) -> bool:
-    action = step.action
-    target = getattr(action, "target", None)
-    if isinstance(target, RegistryMembers) and target.is_single_member:
-        return True
-    return isinstance(action, LoseQuorum | ChangeLeader)
+    target = getattr(step.action, "target", None)
+    targets_one_member = isinstance(target, RegistryMembers) and target.is_single_member
+    return targets_one_member or isinstance(step.action, LoseQuorum | ChangeLeader)

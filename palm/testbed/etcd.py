@@ -200,10 +200,7 @@ class RealEtcd:
         """Wait until the cluster serves requests. Raises HarnessError on timeout or if a member exits."""
         until = asyncio.get_running_loop().time() + START_TIMEOUT_S
         async with aclosing(EtcdRegistry(self.settings)) as registry:
-            while True:
-                states = await registry.status()
-                if all(not state.problem and state.leader_id for state in states):
-                    return
+            while any(state.problem or not state.leader_id for state in await registry.status()):
                 ended = any(not member.is_up for member in self._members)
                 if ended or asyncio.get_running_loop().time() > until:
                     raise HarnessError(f"etcd did not start within {START_TIMEOUT_S:g} s: {self._last_output()}")

@@ -12,7 +12,7 @@ from typing import Callable
 
 from palm.scenario import actions
 from palm.scenario.actions.registry import DropWriteReplies
-from palm.scenario.primitives import ActionResult, Undos, apply_link_fault, end_fault
+from palm.scenario.primitives import ActionResult, apply_link_fault, end_fault
 from palm.scenario.run.simulation import add_hosts_and_links
 from palm.scenario.scenario import Scenario
 from palm.sim.draws import DrawKey
@@ -77,16 +77,13 @@ class Faults:
         """
         self._active: dict[str, ActionResult] = {}
         """The script steps whose faults are currently active in this process."""
-        self._undo: dict[str, Undos] = {}
-        """For each active script step, the callbacks that undo it."""
 
     def execute_command(self, command: str, step: str) -> None:
         """Begin a step of the fault script if `command` is "begin", and otherwise end it."""
         if command == "begin":
-            result = self._active[step] = self._begin(step, self.steps[step])
-            self._undo[step] = result.undo
+            self._active[step] = self._begin(step, self.steps[step])
         elif step in self._active:
-            end_fault(step, self._undo)
+            end_fault(step, {active: result.undo for active, result in self._active.items()})
             self.add_hits(step, self._active.pop(step).count_affected())
 
     def _begin(self, step: str, action: actions.Action) -> ActionResult:

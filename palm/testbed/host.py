@@ -136,23 +136,19 @@ class CallPadding:
         """Prolong a function call until it has taken as long as the scenario specifies. `elapsed_ns` is the time for
         which the function itself ran.
         """
-        pause_s = self.sample_pause_s(elapsed_ns)
-        self.use_cpu()
-        time.sleep(pause_s)
+        time.sleep(self.use_cpu(elapsed_ns))
 
-    def sample_pause_s(self, elapsed_ns: int) -> float:
+    def use_cpu(self, elapsed_ns: int) -> float:
+        """Busy-loop for the CPU time that the scenario specifies. Returns the seconds that the call must then sleep."""
         ordinal = next(self._ordinal)
         service = max(0, self._service.sample(self._key.unit(ordinal)) - elapsed_ns)
         if self._slowdowns is not None:
             service += self._slowdowns.extra_ns(self._key.unit(ordinal | SLOWDOWN_DRAW_BIT))
-        return service / 1e9
-
-    def use_cpu(self) -> None:
-        """Busy-loop for the CPU time that the scenario specifies."""
         if self._cpu_time != ZERO:
             until = time.thread_time_ns() + self._cpu_time.sample(self._key.unit(next(self._ordinal)))
             while time.thread_time_ns() < until:
                 pass
+        return service / 1e9
 
 
 class PaddedExecutor:
@@ -190,9 +186,7 @@ class PaddedExecutor:
             async with asyncio.timeout(None if within is None else within / 1e9):
                 outcome = await run(item)
             if was_run(outcome):
-                pause_s = self._service.sample_pause_s(time.monotonic_ns() - began)
-                self._service.use_cpu()
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(self._service.use_cpu(time.monotonic_ns() - began))
             return outcome
 
         return self._inner.execute_async(padded, items, done)

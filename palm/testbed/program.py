@@ -87,8 +87,7 @@ class SerialChild:
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         def spend_service_time(outcomes: Sequence[Any], elapsed_ns: int) -> None:
-            padding = asyncio.get_running_loop().run_in_executor(None, self._pad_call, elapsed_ns)
-            padding.add_done_callback(lambda _: None if self._has_died else ended(outcomes, elapsed_ns))
+            self._pad(elapsed_ns, partial(ended, outcomes, elapsed_ns))
 
         self._announce(messages)
         return self._child.start_call(function, messages, sizes, spend_service_time)
@@ -108,9 +107,12 @@ class SerialChild:
             for index, sequence in enumerate(batch.sequences):
                 self._parent.on_started(batch.header, sequence, batch.attempts[index] if batch.attempts else 1)
 
+    def _pad(self, elapsed_ns: int, then: Callable[[], None]) -> None:
+        """Prolong a call, and then call `then` unless the child process has died meanwhile."""
+        padding = asyncio.get_running_loop().run_in_executor(None, self._pad_call, elapsed_ns)
+        padding.add_done_callback(lambda _: None if self._has_died else then())
+
     def _on_padded(self, elapsed_ns: int) -> None:
-        if self._has_died:
-            return
         outcomes, self._outcomes = self._outcomes, []
         is_idle = not self._calls
         self._parent.on_ended(outcomes, elapsed_ns, is_idle=is_idle)  # if idle, may call `submit` again immediately
@@ -129,9 +131,7 @@ class SerialChild:
     def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
         self._outcomes += outcomes
         if is_idle:
-            loop = asyncio.get_running_loop()
-            padding = loop.run_in_executor(None, self._pad_call, duration_ns)
-            padding.add_done_callback(lambda _: self._on_padded(duration_ns))
+            self._pad(duration_ns, partial(self._on_padded, duration_ns))
 
     def on_died(self, cause: str) -> None:
         self._has_died = True

@@ -67,10 +67,9 @@ class Proxies:
         """
         request_proxies = [Proxy(target).start() for target in settings.targets]
         watch_proxies = [Proxy(target).start() for target in settings.targets]
-        for proxy in watch_proxies:
-            proxy.lag(self._lag_s)
         self._request_proxies += request_proxies
         self._watch_proxies += watch_proxies
+        self._lag(self._lag_s)
         return _via_proxies(settings, request_proxies), _via_proxies(settings, watch_proxies)
 
     async def aclose(self) -> None:
@@ -83,10 +82,7 @@ class Proxies:
     # -- faults -------------------------------------------------------------------------------------------------------
 
     def reset(self, link: Ends) -> ActionResult:
-        broken = 0
-        for machine, proxy in self._to_peers.values():
-            if self._matches(link, machine):
-                broken += proxy.cut()
+        broken = sum(proxy.cut() for machine, proxy in self._to_peers.values() if self._matches(link, machine))
         if self._matches(link, REGISTRY):
             broken += sum(proxy.cut() for proxy in (*self._request_proxies, *self._watch_proxies))
         return ActionResult.with_count(broken)

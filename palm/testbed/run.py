@@ -73,22 +73,18 @@ def run_real(
         raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
     scaled_scenario = scaled(expand_chaos(scenario, seed), scale)
     if unsupported := unsupported_parts(scaled_scenario):
-        return _unsupported_result(scaled_scenario, seed, unsupported)
+        return RealResult(
+            scenario=scenario.name,
+            seed=seed,
+            verdict=Verdict.INCONCLUSIVE,
+            checks=(),
+            unsupported=tuple(unsupported),
+            ledger=Ledger(),
+            history=History(entries=(), end_ns=0, seed=seed),
+            wall_s=0.0,
+        )
     with tempfile.TemporaryDirectory(prefix="palm-real-") as folder:
         return asyncio.run(_run(scaled_scenario, file, seed, scale, Path(folder), command, make_etcd, record))
-
-
-def _unsupported_result(scenario: Scenario, seed: int, unsupported: list[str]) -> RealResult:
-    return RealResult(
-        scenario=scenario.name,
-        seed=seed,
-        verdict=Verdict.INCONCLUSIVE,
-        checks=(),
-        unsupported=tuple(unsupported),
-        ledger=Ledger(),
-        history=History(entries=(), end_ns=0, seed=seed),
-        wall_s=0.0,
-    )
 
 
 async def _run(

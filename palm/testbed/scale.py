@@ -14,7 +14,7 @@ from palm.scenario.actions import Action
 from palm.scenario.expectations import ExpectedResults
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.scenario import Scenario, load
-from palm.scenario.script import After, At, Step, Trigger, When
+from palm.scenario.script import After, At, Trigger, When
 
 
 def load_scaled(file: str, scale: float, seed: int) -> Scenario:
@@ -52,12 +52,11 @@ def scaled(scenario: Scenario, factor: float) -> Scenario:
             replace(job, messages=replace(job.messages, count=max(1, round(job.messages.count * factor))))
             for job in scenario.load
         ),
-        script=tuple(_scale_step(step, factor) for step in scenario.script),
+        script=tuple(
+            replace(step, trigger=_scale_trigger(step.trigger, factor), action=_scale_action(step.action, factor))
+            for step in scenario.script
+        ),
     )
-
-
-def _scale_step(step: Step, factor: float) -> Step:
-    return replace(step, trigger=_scale_trigger(step.trigger, factor), action=_scale_action(step.action, factor))
 
 
 def _scale_trigger(trigger: Trigger, factor: float) -> Trigger:

@@ -51,8 +51,7 @@ def summarize(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[S
         *_unplanned_events(scenario, history, frame_log),
         *_jobs(scenario, history),
     ]
-    middle.sort(key=lambda line: line.at)
-    return [_describe_setup(scenario), *middle, *_verdicts(result)]
+    return [_describe_setup(scenario), *sorted(middle, key=lambda line: line.at), *_verdicts(result)]
 
 
 def _describe_setup(scenario: Scenario) -> Sentence:

@@ -62,7 +62,6 @@ class TriggerEvent(NamedTuple):
     server: str
     job: str
     nth: int
-    at: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,11 +172,9 @@ def _run_text(text: str, file: str, seed: int, target: Target) -> TrialResult:
 
 
 def _servers_without_instances(history: History) -> frozenset[str]:
-    is_up: dict[str, dict[str, bool]] = {}
-    for entry in history.entries:
-        if entry.kind in _IS_UP_AFTER:
-            is_up.setdefault(entry.server, {})[entry.instance] = _IS_UP_AFTER[entry.kind]
-    return frozenset(server for server, instances in is_up.items() if not any(instances.values()))
+    last = {(entry.server, entry.instance): entry.kind for entry in history.entries if entry.kind in _IS_UP_AFTER}
+    running = {server for (server, _), kind in last.items() if _IS_UP_AFTER[kind]}
+    return frozenset(server for server, _ in last) - running
 
 
 _IS_UP_AFTER = {
@@ -201,7 +198,7 @@ def _preceding_events(history: History, time_ns: int) -> Iterator[TriggerEvent]:
             counts[kind] += 1
             last[kind] = entry.at
     for kind in sorted(counts, key=lambda kind: (-last[kind], kind)):
-        yield TriggerEvent(*kind, counts[kind], last[kind])
+        yield TriggerEvent(*kind, counts[kind])
 
 
 CandidateRunner = Callable[..., TrialResult]

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Callable, Iterable, Iterator, Sequence
+from typing import Callable, Iterable, Iterator
 
 from palm.lab.shrink import variants
-from palm.lab.shrink.candidates import JOB_EVENTS, SERVER_EVENTS, Candidate, TrialResult, Trials
+from palm.lab.shrink.candidates import JOB_EVENTS, SERVER_EVENTS, Candidate, TrialResult, Trials, TriggerEvent
 from palm.lab.shrink.ddmin import minimize
 from palm.lab.shrink.script import (
     faults_undone_by,
@@ -162,11 +162,7 @@ class _Search:
 
     def _remove_faults(self) -> None:
         tree = self.tree
-
-        def first(selections: Sequence[Sequence[str]]) -> int | None:
-            return self._try_first([with_only(tree, ids) for ids in selections])
-
-        minimize(removable_faults(tree), first)
+        minimize(removable_faults(tree), lambda selections: self._try_first(with_only(tree, ids) for ids in selections))
 
     def _use_event_triggers(self, key: str) -> None:
         """Trigger faults by events instead of fixed times. First try converting all faults to event triggers at once.
@@ -181,10 +177,9 @@ class _Search:
         for step, triggers in waiting.items():
             self._try(with_event_triggers(self.tree, {step: trigger}) for trigger in triggers)
 
-    def _triggers(self, step: str) -> list[tuple[str, str, str, int]]:
-        events = list(self.result.preceding_events.get(step, ()))[:MAX_TRIGGER_CANDIDATES]
-        events.sort(key=lambda event: (*SERVER_EVENTS, *JOB_EVENTS).index(event.event))
-        return [(event.event, event.server, event.job, event.nth) for event in events]
+    def _triggers(self, step: str) -> list[TriggerEvent]:
+        events = self.result.preceding_events.get(step, ())[:MAX_TRIGGER_CANDIDATES]
+        return sorted(events, key=lambda event: (*SERVER_EVENTS, *JOB_EVENTS).index(event.event))
 
     def _apply_repeatedly(self, simplify: Callable[[Tree], Iterable[Tree]]) -> None:
         while not self._trials.is_exhausted and self._try(simplify(self.tree)):
@@ -197,14 +192,8 @@ class _Search:
         """Run the candidate scenarios in order, and adopt the first that still fails as the new smallest scenario.
         Return the index of the adopted candidate, or None if no candidate fails.
         """
-        tried: list[Tree] = []
-
-        def candidates() -> Iterator[Candidate]:
-            for tree in trees:
-                tried.append(tree)
-                yield self._candidate(tree)
-
-        failing = self._trials.first_failing(candidates())
+        tried = list(trees)
+        failing = self._trials.first_failing(map(self._candidate, tried))
         if failing is None:
             return None
         number, result = failing

@@ -87,11 +87,10 @@ def fewer_messages(tree: Tree) -> Iterator[Tree]:
 
 
 def half_the_messages(tree: Tree) -> Tree:
-    half = tree
     for index, job in enumerate(tree.get("load", [])):
         count = _number(job["messages"].get("count"))
-        half = with_value(half, ("load", index, "messages", "count"), str(-(-count // 2)))
-    return half
+        tree = with_value(tree, ("load", index, "messages", "count"), str(-(-count // 2)))
+    return tree
 
 
 def fewer_nodes(tree: Tree) -> Iterator[Tree]:
@@ -183,10 +182,8 @@ def shorter_times(tree: Tree) -> Iterator[Tree]:
                 yield with_value(tree, ("script", index, *path), format_duration(value))
 
 
-def _time_paths(step: Step) -> Iterator[tuple[str, ...]]:
-    for path in (("at",), ("for",), ("by",), ("after", "plus")):
-        if _time_at(step, path):
-            yield path
+def _time_paths(step: Step) -> list[tuple[str, ...]]:
+    return [path for path in (("at",), ("for",), ("by",), ("after", "plus")) if _time_at(step, path)]
 
 
 def _time_at(step: Step, path: tuple[str, ...]) -> int:
