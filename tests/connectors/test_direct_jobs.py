@@ -383,6 +383,16 @@ def test_whole_files_keep_their_names(sim, job):
     assert found == {"a.bin.copy": "a.bin", "b/c.bin.copy": "b/c.bin"}
 
 
+def test_result_that_the_sink_rejects_fails_only_its_message(sim, job):
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    (sim.folder / "in").mkdir()
+    for name in "a.bin", "b" * 251 + ".bin":
+        (sim.folder / "in" / name).write_text(name)
+    [failure] = job("shop.echo", Files(sim.folder / "in"), into=Files(sim.folder / "out/{id}.copy")).failures()
+    assert "too long for a file name" in str(failure.error)
+    assert [file.name for file in sim.folder.glob("out/*.copy")] == ["a.bin.copy"]
+
+
 # -- the command line and earlier releases -----------------------------------------------------------------------------
 
 
