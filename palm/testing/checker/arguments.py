@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from difflib import SequenceMatcher
-from itertools import combinations, islice
+from itertools import combinations, islice, product
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
@@ -73,10 +73,8 @@ def is_valid(subject: Subject, call: Call) -> bool:
             parameters.decode(call.text.encode())
         elif subject.takes_json(call.function):
             json_codec_of(subject.signatures[call.function].payload.type).decode(call.text.encode())
-    except BadPayload:
-        return False
-    except Exception:  # a validator that needs the simulation, which the run will show
-        return True
+    except Exception as error:  # a validator may need the simulation, and then the run will show
+        return not isinstance(error, BadPayload)
     return True
 
 
@@ -193,11 +191,9 @@ def name_of(path: Path, default: str) -> str:
 
 def _similarity(parameter: str, name: str) -> float:
     """Compare the best pair of words, so that `from_account` matches `accounts.id`. `id` alone says little."""
-    ours, theirs = (set(re.findall("[a-z]+", text.lower())) for text in (parameter, name))
-    if parameter == name.rpartition(".")[2]:
+    column = name.rpartition(".")[2]
+    if parameter == column:
         return 2
-    table, _, column = name.rpartition(".")
-    if table and column.lower() not in _GENERIC_WORDS:  # only a key column stands for its table
-        theirs = set(re.findall("[a-z]+", column.lower()))
-    pairs = ((one, other) for one in ours - _GENERIC_WORDS for other in theirs - _GENERIC_WORDS)
-    return max((SequenceMatcher(None, one, other).ratio() for one, other in pairs), default=0)
+    label = name if column.lower() in _GENERIC_WORDS else column  # only a key column stands for its table
+    words = (set(re.findall("[a-z]+", text.lower())) - _GENERIC_WORDS for text in (parameter, label))
+    return max((SequenceMatcher(None, one, other).ratio() for one, other in product(*words)), default=0)

@@ -38,6 +38,5 @@ def _symptoms(difference: Difference) -> Iterator[tuple[str, str]]:
         elif not expected or not wrong:
             wrong = {("<extra>", "")}
         yield from ((f"{fact.target} {name}", value) for name, value in wrong)
-    for fact in missing:
-        if all(other.target != fact.target for other in extra):
-            yield f"{fact.target} <missing>", ""
+    for target in {fact.target for fact in missing} - {fact.target for fact in extra}:
+        yield f"{target} <missing>", ""

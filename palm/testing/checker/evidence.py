@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import cache
 
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
@@ -30,13 +31,13 @@ class Evidence:
         self.gaps: list[str] = []
         self._has_read = self.has_written = False
         self.idle_update: Step | None = None
-        self._unreached: list[Unreached] | None = None
+        self._unreached = cache(lambda: unreached_writes(self.executed, in_handlers=not self.has_written))
 
     def add_code(self, executed: Executed, *, is_own: bool) -> None:
         """Add the code of a run. Unless `is_own`, the run had other functions too, and adds only to known code."""
         for code, visits in executed.items():
             if (is_own or code in self.executed) and self.executed.setdefault(code, Visits()).add(visits):
-                self._unreached = None
+                self._unreached.cache_clear()
 
     def add_steps(self, steps: Iterable[Step]) -> None:
         for step in steps:
@@ -45,7 +46,8 @@ class Evidence:
             if step.writes and has_succeeded and not self.has_written and is_about_data(step):
                 # SQLite counts the rows of a statement with RETURNING only as they are fetched.
                 if not _NO_ROWS.match(step.outcome) or "RETURNING" in str(step.statements).upper():
-                    self.has_written, self.idle_update, self._unreached = True, None, None
+                    self.has_written, self.idle_update = True, None
+                    self._unreached.cache_clear()
                 elif self._has_read and step.description.upper().startswith("UPDATE"):
                     self.idle_update = step
 
@@ -55,18 +57,12 @@ class Evidence:
 
         A library has many optional features, so its writes count only if no call has changed any data.
         """
-        return [one for one in self._unreached_writes if is_user_file(one.line.file) or not self.has_written]
+        return [one for one in self._unreached() if is_user_file(one.line.file) or not self.has_written]
 
     @property
     def notes(self) -> list[SourceLine]:
         """The branches of the user's code and the writes of libraries that have not run."""
-        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in self._unreached_writes)]))
-
-    @property
-    def _unreached_writes(self) -> list[Unreached]:
-        if self._unreached is None:
-            self._unreached = unreached_writes(self.executed, in_handlers=not self.has_written)
-        return self._unreached
+        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in self._unreached())]))
 
 
 def is_about_data(step: Step) -> bool:

@@ -145,5 +145,8 @@ def _texts_of(fact: Fact) -> Iterator[tuple[str, str]]:
 
 
 def _numbers_in(fact: Fact) -> list[tuple[Position, int]]:
-    found = [(slot, match) for slot, text in _texts_of(fact) for match in _NUMBER.finditer(text)]
-    return [((fact.target, slot, match[1]), int(match[2])) for slot, match in found]
+    return [
+        ((fact.target, slot, prefix), int(digits))
+        for slot, text in _texts_of(fact)
+        for prefix, digits in _NUMBER.findall(text)
+    ]

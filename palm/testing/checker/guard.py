@@ -16,8 +16,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import SourceFileLoader
+from itertools import takewhile
 from pathlib import Path
-from types import FrameType
+from traceback import walk_stack
+from types import CodeType
 from typing import Any, NoReturn
 from urllib.parse import quote, urlsplit
 
@@ -133,22 +135,15 @@ class Guard:
 
     def _refuse_unless_own(self, action: str) -> None:
         """Allow only Python's bytecode, and the code in `own_files`."""
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and not is_user_file(frame.f_code.co_filename):
-            if frame.f_code.co_filename in self.own_files or frame.f_code is _BYTECODE_WRITER:
-                return
-            frame = frame.f_back
-        self.refuse(action)
+        if not any(code.co_filename in self.own_files or code is _BYTECODE_WRITER for code in _called_by_user()):
+            self.refuse(action)
 
     def refuse(self, action: str) -> NoReturn:
-        frame: FrameType | None = sys._getframe()
-        is_library_import = False
-        while frame is not None and not is_user_file(frame.f_code.co_filename):
-            is_library_import = is_library_import or frame.f_code.co_name == "_call_with_frames_removed"
-            frame = frame.f_back
-        place = "" if frame is None else f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}: "
-        text = f"{place}refused to {action}"
-        if not is_library_import:  # libraries probe the system then, and do without what they cannot get
+        stack = [(frame.f_code.co_filename, line) for frame, line in walk_stack(sys._getframe())]
+        places = (f"{os.path.basename(file)}:{line}: " for file, line in stack if is_user_file(file))
+        text = f"{next(places, '')}refused to {action}"
+        # Libraries probe the system while they are imported, and do without what they cannot get.
+        if all(code.co_name != "_call_with_frames_removed" for code in _called_by_user()):
             self.refusals.append(text)
         raise Refused(text)
 
@@ -190,3 +185,9 @@ class Guard:
             return sqlite3.SQLITE_OK
         self.refusals.append(f"refused to attach the database {name or '?'}: name a file in the run's folder")
         return sqlite3.SQLITE_DENY
+
+
+def _called_by_user() -> list[CodeType]:
+    """Return the functions on the stack, from the caller out to the user's innermost function, which is left out."""
+    codes = (frame.f_code for frame, _ in walk_stack(sys._getframe(1)))
+    return list(takewhile(lambda code: not is_user_file(code.co_filename), codes))

@@ -63,8 +63,7 @@ class Masks:
         for one, other in self._applied(twins):
             values, other_values = _field_values(one), _field_values(other)
             self._fields.update(key for key, _ in (values - other_values) + (other_values - values))
-        for one, other in self._applied(twins):
-            self._targets.update(fact.target for fact in (one - other) + (other - one))
+        self._targets = {fact.target for one, other in self._applied(twins) for fact in (one - other) + (other - one)}
 
     def apply(self, facts: Iterable[Fact]) -> Outcome:
         pairs = sorted((self._masked(fact, None), fact) for fact in facts)

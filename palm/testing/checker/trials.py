@@ -17,7 +17,6 @@ from math import inf
 from typing import Any, NamedTuple
 
 from palm import errors
-from palm.client.aclient import AsyncClient
 from palm.ports.journal import Journal
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
@@ -312,7 +311,6 @@ class _Caller:
 
     def __init__(self, subject: Subject, sim: Simulation, trial: Trial, script: Script) -> None:
         self._subject, self._sim, self._trial, self._script = subject, sim, trial, script
-        self._client: AsyncClient
         self._process: Process | None = None
 
     def run(self, workload: Workload, plan: Plan, has_workers: bool) -> None:
