@@ -549,9 +549,7 @@ class Cluster:
         """Describe any state that processes still hold for finished jobs. The list is empty unless there is a leak."""
         open_engines = [engine for engine in self.engines.values() if not engine.driver.is_closed]
         still_open = {job for engine in open_engines for job in open_jobs(engine)}
-        leaks: list[str] = []
-        for engine in self.engines.values():
-            leaks += held_by_client(engine)
+        leaks = [leak for engine in self.engines.values() for leak in held_by_client(engine)]
         for instance in self.all_instances:
             if instance.serving is not None and instance.is_up:
                 leaks += held_by_instance(instance.name, instance.serving, still_open)

@@ -19,9 +19,11 @@ would have fired.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from operator import itemgetter
 from typing import Literal, Protocol
 
@@ -75,7 +77,7 @@ class Fabric:
         """A map from each address in use to the transport that listens at that address. If an address includes a public
         key, the public key is removed before the address is stored.
         """
-        self._ports: dict[str, int] = {}
+        self._ports: dict[str, Iterator[int]] = defaultdict(partial(count, FIRST_PORT))
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
         self.orders_peers = False
@@ -131,9 +133,7 @@ class Fabric:
 
     def reserve(self, machine: str) -> Address:
         """Allocate an address with an unused port on the machine named `machine`."""
-        port = self._ports.get(machine, FIRST_PORT)
-        self._ports[machine] = port + 1
-        return f"sim://{machine}:{port}"
+        return f"sim://{machine}:{next(self._ports[machine])}"
 
     def bind(self, transport: Endpoint, address: Address) -> None:
         """Register `transport` as the listener at `address`, and raise OSError if the address is already in use."""

@@ -28,7 +28,7 @@ class Listening:
 
     def bind(self) -> Address:
         if self.address is None:
-            self.address = self._open(self._listen or self._reserve_address())
+            self.address = self._open(self._listen)
         return self.address
 
     def guard(self, may_join: MayJoin | None) -> Address:
@@ -36,7 +36,7 @@ class Listening:
         if self.address is None:
             return ""
         self._close_previous()
-        self.previous, self.address = self.address, self._open(self._reserve_address())
+        self.previous, self.address = self.address, self._open()
         return self.address
 
     def close_previous_listener(self) -> Address:
@@ -53,11 +53,9 @@ class Listening:
         if self.address is not None:
             self._fabric.unbind(self.address)
 
-    def _reserve_address(self) -> Address:
-        return self._fabric.reserve(self._transport.process.machine)
-
-    def _open(self, address: Address) -> Address:
+    def _open(self, address: Address | None = None) -> Address:
         machine = self._transport.process.machine
+        address = address or self._fabric.reserve(machine)
         if not address.startswith(f"sim://{machine}:"):
             raise OSError(f"{address} is not an address of host {machine}")
         if self._may_join is not None:

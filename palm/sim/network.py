@@ -44,7 +44,12 @@ _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for 
 
 
 class Path:
-    """One direction of the network route between two machines, with its link model and its active fault rules."""
+    """One direction of the network route between two machines, with its link model and its active fault rules.
+
+    Attributes:
+        hold: The rule that holds this path's frames. The oldest has them all, so that they stay in order.
+        only_delays: Whether the path only delays frames, because it has no faults, no loss and no bandwidth limit.
+    """
 
     __slots__ = ("_network", "busy_until", "cuts", "dst", "hold", "link", "only_delays", "rules", "src", "version")
 
@@ -53,15 +58,6 @@ class Path:
         self.src = src
         self.dst = dst
         self.busy_until = 0
-        self.rules: tuple[Rule, ...] = ()
-        self.cuts: tuple[Rule, ...] = ()
-        self.hold: Rule | None = None
-        """The rule that holds this path's frames. The oldest has them all, so that they stay in order."""
-        self.link = network.default_link
-        self.only_delays = True
-        """Whether the only effect of this network path is to delay frames. The value is true if the path has no faults,
-        no frame loss and no bandwidth limit.
-        """
         self.version = -1
         self.refresh()
 
@@ -231,11 +227,10 @@ class Pipe(Generic[T]):
                 return
 
     def _apply_loss(self, fate: FrameFate, draw: float) -> None:
-        if self._burst > 0:
+        if not self._burst and draw < self.path.link.loss:
+            self._burst = self.path.link.burst
+        if self._burst:
             self._burst -= 1
-            fate.lost = "lost"
-        elif draw < self.path.link.loss:
-            self._burst = self.path.link.burst - 1
             fate.lost = "lost"
 
     def _displacement(self, ordinal: int, delay: int) -> int:
@@ -412,9 +407,8 @@ class Network:
         """Record that a connection between two hosts broke or could not be established. The failure is counted once for
         each network partition that separates the two hosts.
         """
-        for path in (self.path(src, dst), self.path(dst, src)):
-            for rule in path.cuts:
-                rule.hits += 1
+        for rule in self.path(src, dst).cuts + self.path(dst, src).cuts:
+            rule.hits += 1
 
     def on_change(self, owner: object, listener: Callable[[], None] | None) -> None:
         """Call `listener` whenever a fault rule is installed or removed. If `listener` is None, remove the listener
@@ -430,10 +424,7 @@ class Network:
     def link_between(self, src: str, dst: str) -> Link:
         if src == dst:
             return self.loopback
-        for ends, link in reversed(self._links):
-            if self.selects(ends, src, dst):
-                return link
-        return self.default_link
+        return next((link for ends, link in reversed(self._links) if self.selects(ends, src, dst)), self.default_link)
 
     def rules_between(self, src: str, dst: str) -> tuple[Rule, ...]:
         if src == dst:

@@ -60,10 +60,6 @@ class Cpu:
         self._since = 0
         self._timer: Timer | None = None
 
-    def processor(self, costs: Costs) -> Processor:
-        """Return the `Processor` of a new process that shares this machine's cores."""
-        return Processor(self, costs)
-
     # -- for processors -----------------------------------------------------------------------------------------------
 
     def now(self) -> int:
@@ -150,10 +146,9 @@ class Processor:
     def stop(self) -> None:
         """Pause all computations of a frozen process until `resume` is called. Calling this method repeatedly is
         safe."""
-        if not self._stopped:
-            self._stopped = True
-            if self._current is not None:
-                (self._internal if self._is_internal else self._user_work).appendleft(self._preempt())
+        self._stopped = True
+        if self._current is not None:
+            (self._internal if self._is_internal else self._user_work).appendleft(self._preempt())
 
     def resume(self) -> None:
         if self._stopped:

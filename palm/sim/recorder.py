@@ -119,10 +119,12 @@ class ServerInstrument:
         terms.update((term, None) for effect in effects if (term := self._primary_term(effect)))
         for term in terms:
             self._record_term(EntryKind.LED, term)
-        match event:
-            case BatchReceived(batch=batch) if batch.header.direction == Direction.TO_WORKER:
-                if any(isinstance(effect, Invoke) for effect in effects):
-                    self._record_term(EntryKind.OBEYED, batch.header.term)
+        if (
+            isinstance(event, BatchReceived)
+            and event.batch.header.direction == Direction.TO_WORKER
+            and any(isinstance(effect, Invoke) for effect in effects)
+        ):
+            self._record_term(EntryKind.OBEYED, event.batch.header.term)
         for effect in effects:
             if isinstance(effect, PublishRole) and bool(effect.term) != bool(self._term):
                 self._record_term(EntryKind.ELECTED if effect.term else EntryKind.DEPOSED, effect.term or self._term)

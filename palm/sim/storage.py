@@ -47,11 +47,10 @@ class Disk:
 
     def lose_power(self, key: DrawKey) -> int:
         """Simulate a power failure, in which only some pending commits reach the disk, and return how many did."""
-        pending = list(self.unsynced)
+        synced = 0 if self.full else key.random(self.commits).randint(0, len(self.unsynced))
+        for _ in range(synced):
+            self.write(self.unsynced.popleft())
         self.unsynced.clear()
-        synced = 0 if self.full else key.random(self.commits).randint(0, len(pending))
-        for changes in pending[:synced]:
-            self.write(changes)
         return synced
 
 

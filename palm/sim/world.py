@@ -18,7 +18,7 @@ from palm.sim.host import Host, SimClock
 from palm.sim.journal import SimJournal
 from palm.sim.kernel import Kernel
 from palm.sim.network import Network
-from palm.sim.processor import FREE, Costs, Cpu
+from palm.sim.processor import FREE, Costs, Cpu, Processor
 from palm.sim.registry.client import RegistrySettings, SimRegistry
 from palm.sim.registry.server import REGISTRY_MACHINE, RegistryServer
 from palm.sim.transport import TransportSettings
@@ -106,7 +106,7 @@ class World:
             service=service,
             settings=settings,
             listen=listen,
-            processor=None if costs == FREE else self.cpu_of(machine).processor(costs),
+            processor=None if costs == FREE else Processor(self.cpu_of(machine), costs),
             observers=self.observers,
         )
         return host

@@ -26,7 +26,7 @@ class CpuHarness:
         self.done: dict[str, int] = {}
 
     def lane(self) -> Processor:
-        return self.machine.processor(FREE)
+        return Processor(self.machine, FREE)
 
     def compute(self, lane: Processor, name: str, duration: int, *, is_internal: bool = False) -> None:
         lane.compute(duration, lambda: self.done.update({name: self.kernel.now}), is_internal=is_internal)

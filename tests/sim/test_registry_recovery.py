@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,6 +29,7 @@ WAIT_NS = 3 * S
 def register(world: World, count: int) -> list[Registration]:
     world.registry.enable_auth(300 * S)
     world.registry.auth.checks_renewals = True
+    world.registry.auth.authenticate = Mock(wraps=world.registry.auth.authenticate)
     hosts = [world.host(f"host-{n}", registry=RegistrySettings(user=USER, password=PASSWORD)) for n in range(count)]
     registrations = [Registration(host, f"/palm/palm/{host.name}", b"record") for host in hosts]
     for registration in registrations:
@@ -43,11 +45,11 @@ def test_each_of_many_processes_logs_in_once(is_restore: bool, monkeypatch: pyte
     registrations = register(world, 30)
     world.registry.backup()
     world.registry.lose_data() if is_restore else world.registry.down()
-    world.registry.logins = 0
+    world.registry.auth.authenticate.reset_mock()
     world.registry.up()
     world.kernel.run(world.kernel.now + 15 * S)
     assert all(registration.valid_until > world.kernel.now for registration in registrations)
-    assert world.registry.logins == 30
+    assert world.registry.auth.authenticate.call_count == 30
 
 
 def test_etcd_without_a_quorum_costs_no_login_and_is_reported() -> None:
@@ -60,7 +62,7 @@ def test_etcd_without_a_quorum_costs_no_login_and_is_reported() -> None:
     assert registration.problem.startswith("cannot register: ") and "quorum" in registration.problem
     world.registry.regain_quorum()
     world.kernel.run(world.kernel.now + 2 * S)
-    assert (registration.problem, world.registry.logins) == ("", 1)
+    assert (registration.problem, world.registry.auth.authenticate.call_count) == ("", 1)
 
 
 @pytest.mark.parametrize("value", [None, b"{}"])

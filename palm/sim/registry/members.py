@@ -53,7 +53,6 @@ class Members:
             (REGISTRY_MACHINE,) if count == 1 else tuple(f"{REGISTRY_MACHINE}[{member}]" for member in range(count))
         )
         self.up = [True] * count
-        self.frozen = [False] * count
         self.has_lost_quorum = False
         """Whether a single-member registry behaves as if it had lost its quorum."""
         self._network = network
@@ -62,6 +61,7 @@ class Members:
         self._elections = 0
         self._election: Timer | None = None
         self._holds: dict[int, list[Rule]] = {}
+        """The rules that hold back the traffic of each frozen member."""
         self._on_leader, self._on_rejoin, self._on_streams = on_leader, on_rejoin, on_streams
         self.leader: int | None = self._key.random(0).randrange(count)
         self.connected = frozenset(range(count))
@@ -112,7 +112,6 @@ class Members:
         Returns:
             The network fault rule that holds the member's frames and counts them.
         """
-        self.frozen[member] = True
         holds = self._holds.setdefault(member, [])
         name = f"{name}/{self.machines[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
         rule = self._network.add_rule(Ends("*", self.machines[member], both=True), Hold(), name)
@@ -122,9 +121,9 @@ class Members:
 
     def thaw(self, member: int) -> None:
         """Resume an etcd member if it is frozen, and deliver the network frames that were held back."""
-        self.frozen[member] = False
+        holds = self._holds.pop(member, [])
         self.update()
-        for rule in self._holds.pop(member, []):
+        for rule in holds:
             self._network.remove_rule(rule)
 
     def update(self) -> None:
@@ -187,7 +186,7 @@ class Members:
             self._on_streams(member)
 
     def _running(self) -> list[int]:
-        return [m for m in range(self.count) if self.up[m] and not self.frozen[m]]
+        return [m for m in range(self.count) if self.up[m] and m not in self._holds]
 
     def _majority_group(self) -> frozenset[int]:
         """Return a majority of etcd members that can reach each other, or an empty set if no such majority exists."""
