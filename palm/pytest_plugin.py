@@ -265,8 +265,7 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
     with open(file_path, encoding="utf-8", errors="replace") as file:
         if not _SCENARIO.search(file.read(_HEAD_CHARS)):
             return None
-    collector: ScenarioFile = ScenarioFile.from_parent(parent, path=file_path)
-    return collector
+    return ScenarioFile.from_parent(parent, path=file_path)
 
 
 class ScenarioFile(pytest.File):

@@ -49,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _entry(report: Report) -> dict[str, Any]:
     return {
-        "messages": report.messages,
+        "messages": report.ledger.sent,
         "seconds": round(report.seconds, 3),
         "messages_per_s": round(report.messages_per_s, 1),
         "totals_match": report.totals_match,
@@ -74,7 +74,7 @@ def _print(report: Report) -> None:
     table.add_row(f"all {len(totals.scores):,}", f"{totals.sum('functions'):,}", f"{totals.sum('branches'):,}", "")
     console = Console(highlight=False)
     console.print(table)
-    console.print(f"{report.messages:,} messages in {report.seconds:.1f} s: {report.messages_per_s:,.0f} messages/s")
+    console.print(f"{report.ledger.sent:,} messages in {report.seconds:.1f} s: {report.messages_per_s:,.0f} messages/s")
     console.print(f"ledger: {report.ledger}", soft_wrap=True)
     if totals.unparsed:  # older Python versions ship parser tests with invalid syntax
         console.print(f"{len(totals.unparsed)} files are not valid Python; they fail in a single process too")

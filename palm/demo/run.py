@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -36,12 +36,8 @@ class Report:
     totals_match: bool
 
     @property
-    def messages(self) -> int:
-        return self.ledger.sent
-
-    @property
     def messages_per_s(self) -> float:
-        return self.messages / self.seconds
+        return self.ledger.sent / self.seconds
 
     @property
     def is_correct(self) -> bool:
@@ -111,7 +107,7 @@ def _while_alive(results: Iterator[bytes | PalmError], processes: Processes) -> 
 
 
 class Processes:
-    """The registry and server processes, and their captured output. The caller must always call `stop`."""
+    """The registry and server processes, and their captured output. The caller must always call `close`."""
 
     def __init__(self, output: IO[bytes]) -> None:
         self.endpoint = ""
@@ -142,7 +138,7 @@ class Processes:
                     f"the demo's process {name!r} exited with code {code}; last output: {self._last_output()}"
                 )
 
-    def stop(self) -> None:
+    def close(self) -> None:
         # Stop the servers first, so that they can deregister.
         palm_command.stop([child for name, child in self._started.items() if name != "registry"])
         palm_command.stop(list(self._started.values()))
@@ -156,10 +152,6 @@ class Processes:
 @contextmanager
 def cluster() -> Iterator[Processes]:
     """Start a registry and the two servers as child processes, and stop them when the block ends."""
-    with TemporaryFile() as output:
-        processes = Processes(output)
-        try:
-            processes.start()
-            yield processes
-        finally:
-            processes.stop()
+    with TemporaryFile() as output, closing(Processes(output)) as processes:
+        processes.start()
+        yield processes

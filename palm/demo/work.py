@@ -11,6 +11,7 @@ import os
 import sysconfig
 import warnings
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Iterator
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -49,17 +50,11 @@ def outline(source: bytes) -> bytes:
 
 def score(outlined: bytes) -> bytes:
     """Return a JSON object with the number of functions and branches, and the longest function."""
-    functions = branches = longest_lines = 0
-    longest = ""
-    for kind, name, first, last in json.loads(outlined):
-        if kind == "branch":
-            branches += 1
-            continue
-        functions += 1
-        if last - first + 1 > longest_lines:
-            longest, longest_lines = name, last - first + 1
+    rows = json.loads(outlined)
+    lengths = [(name, last - first + 1) for kind, name, first, last in rows if kind == "function"]
+    longest, lines = max(lengths, key=itemgetter(1), default=("", 0))
     return json.dumps(
-        {"functions": functions, "branches": branches, "longest": longest, "longest_lines": longest_lines}
+        {"functions": len(lengths), "branches": len(rows) - len(lengths), "longest": longest, "longest_lines": lines}
     ).encode()
 
 

@@ -51,13 +51,6 @@ class StoreHandover:
         """
         return self._store.closing_record() is not None and self._expect_successor()
 
-    async def other_instances(self) -> list[Instance] | None:
-        """Return the other instances of this server that are not shutting down, or None if the registry is
-        unavailable.
-        """
-        siblings = await self.siblings()
-        return None if siblings is None else [other for other in siblings if not other.draining]
-
     async def siblings(self) -> list[Instance] | None:
         """Return all other instances of this server, or None if the registry is unavailable."""
         listing = await self._read(self._instances_prefix)

@@ -90,7 +90,6 @@ class TrialResult:
     explanation: str = ""
     """The failed check's explanation, or the reason why the candidate scenario was rejected."""
     trace_hash: str = ""
-    events: int = 0
     ineffective_steps: frozenset[str] = frozenset()
     """The script steps that never ran or had no effect."""
     dead_servers: frozenset[str] = frozenset()
@@ -161,7 +160,6 @@ def _run_text(text: str, file: str, seed: int, target: Target) -> TrialResult:
         fails=target in failed_targets(outcome),
         explanation=explanation,
         trace_hash=outcome.trace_hash,
-        events=outcome.events,
         ineffective_steps=frozenset(step.id for step in scenario.script if not history.touched.get(step.id)),
         dead_servers=_servers_without_instances(history),
         started={step: spans[0].start for step, spans in history.active.items()},

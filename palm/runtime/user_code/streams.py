@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import types
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractContextManager
 from contextvars import copy_context
 from functools import partial, reduce, wraps
 from operator import or_
@@ -82,32 +83,30 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         call = _Call(payload, budget_ns, stage.description)
         if call.request.operation == "describe":
             return streams.encode(stage.description)
-        if call.request.operation == "advance" and isinstance(stage, _TimedStage):
-            with call:
+        with call:
+            if call.request.operation == "advance" and isinstance(stage, _TimedStage):
                 for step in call.steps(stage.functions):
                     call.results_bytes += copy_context().run(_run_step, *step)
-            return call.answer()
-        handle = stage.classifier(call) if call.request.operation == "classify" else stage.updater(call)
-        with call:
-            for index in call.events():
-                copy_context().run(handle, index)
+            else:
+                handle = stage.classifier(call) if call.request.operation == "classify" else stage.updater(call)
+                for index in call.events():
+                    copy_context().run(handle, index)
         return call.answer()
 
     @wraps(function)
     async def answer_async(payload: bytes) -> Answer:
         assert isinstance(stage, _KeyedStage), "only a keyed stage can be async"
         call = _Call(payload, budget_ns, stage.description)
-        if call.request.operation == "advance" and isinstance(stage, _TimedStage):
-            with call:
+        if call.request.operation not in ("advance", "apply"):
+            return answer(payload)
+        with call:
+            if call.request.operation == "advance" and isinstance(stage, _TimedStage):
                 for step in call.steps(stage.functions):
                     call.results_bytes += await await_in_context(copy_context(), _await_step(*step))
-            return call.answer()
-        if call.request.operation != "apply":
-            return answer(payload)
-        handle = stage.async_updater(call)
-        with call:
-            for index in call.events():
-                await await_in_context(copy_context(), handle(index))
+            else:
+                handle = stage.async_updater(call)
+                for index in call.events():
+                    await await_in_context(copy_context(), handle(index))
         return call.answer()
 
     return answer_async if is_async else answer
@@ -122,7 +121,7 @@ async def _await_step(begin: Callable[[], Any], store: Callable[[Any], int]) -> 
     return store(await returned if inspect.isawaitable(returned) else returned)
 
 
-class _Call:
+class _Call(AbstractContextManager["_Call"]):
     """One request that contains a batch of events, together with the reply that is being built for the request.
 
     This object is a context manager. If the request has several events, an exception in the `with` block concerns only
@@ -175,9 +174,6 @@ class _Call:
             yield step
             reply.step_count, reply.size_bytes = reply.step_count + 1, self.results_bytes
 
-    def __enter__(self) -> None:
-        pass
-
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._work.stream_request, self.reply.took_ns = None, self._work.now() - self._began_at
         advance = self.request.advance
@@ -203,9 +199,8 @@ class _KeyedStage:
         state, event = [*parameters, None, None][:2]
         returned_state, result = state_and_result_hints(returned, name)
         self._function = function
-        self._decode_state, self._encode_state = decoder_and_encoder(
-            _without_none(state) or returned_state, name, codec_name, "state"
-        )
+        state = remove_from_union(state, types.NoneType) if _members(state) else returned_state
+        self._decode_state, self._encode_state = decoder_and_encoder(state, name, codec_name, "state")
         self._decode_event = decoder_and_encoder(event, name, codec_name)[0]
         self._encode_output = _output_encoder(self._encode_state, result, name, codec_name)
         self._event_hint, self._result_hint = event, result
@@ -467,7 +462,3 @@ def state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
 def _members(hint: Any) -> list[Any]:
     members = get_args(hint) if get_origin(hint) in (Union, types.UnionType) else [hint]
     return [member for member in members if member not in (None, types.NoneType)]
-
-
-def _without_none(hint: Any) -> Any:
-    return remove_from_union(hint, types.NoneType) if _members(hint) else None
