@@ -34,7 +34,8 @@ def test_each_test_of_the_guide_finds_and_shrinks_its_bug(tmp_path: Path) -> Non
             output = re.sub(r"state\.(crash|freeze|cut)\(.*", "state.crash(index=0)", done.stdout)
             for line in shown.splitlines():
                 assert line == "..." or line.strip() in output, done.stdout
-            assert output.count("state.crash") <= 1 and output.count("state.send") <= 1, done.stdout
+            steps = output.partition("short test summary")[0]  # in CI, the summary repeats them
+            assert steps.count("state.crash") <= 1 and steps.count("state.send") <= 1, done.stdout
     assert exit_codes == [1, 1, 0]
 
 
