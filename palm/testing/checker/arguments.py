@@ -145,11 +145,14 @@ def variants(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool
 
 
 def rivals(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> list[Call]:
-    """Return the variants of a call, and last one that differs from it in every argument, if it has several."""
-    changes, changed = list(_other_values(call, known, is_valid)), call
+    """Return the calls that differ in one argument or flag, and last one that differs in all, if there are several."""
+    # A flag that is only stored leads to no new branch, but two calls with opposite values can still race.
+    flags = [(path, not leaf) for path, leaf in leaves(call.payload) if type(leaf) is bool][:MAX_VARIED]
+    changes, changed = [*_other_values(call, known, is_valid), *flags], call
     for path, value in changes:
         changed = changed.replaced(path, value)
-    return [*variants(call, known, is_valid), *([changed] if len(changes) > 1 and is_valid(changed) else [])]
+    others = [*(call.replaced(*flag) for flag in flags), *([changed] if len(changes) > 1 else [])]
+    return [*variants(call, known, is_valid), *filter(is_valid, others)]
 
 
 def _other_values(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[tuple[Path, Any]]:
