@@ -75,14 +75,17 @@ def test_function_that_always_ends_its_process_is_not_checked(check_server):
     assert done.returncode == 2 and "not checked: stop: the process exits at servers.py:" in done.stdout
 
 
-@pytest.mark.parametrize(
-    ("server", "calls", "plan"),
-    [("ExitsWhenBusy", 2, "0"), long("ExitsWhenRedelivered", 1, "0/duplicate-after:return:1")],
-)
-def test_exit_that_no_serial_order_has_is_a_new_exception(check_server, server, calls, plan):
-    done = check_server(server, *["--call", "build", "{}"] * calls, "--replay", plan, "--json")
+def test_exit_that_no_serial_order_has_is_a_new_exception(check_server):
+    done = check_server("ExitsWhenBusy", *["--call", "build", "{}"] * 2, "--replay", "0", "--json")
     [error] = done.report["errors"]
     assert error["kind"] == "new exception" and "(`os._exit(1)`)" in error["detail"]
+
+
+@pytest.mark.long
+def test_exit_at_every_repetition_is_named_and_is_no_pass(check_server):
+    """A second serial call exits too, so there is no correct outcome with which to compare the redelivery."""
+    done = check_server("ExitsWhenRedelivered", "--call", "build", "{}", "--replay", "0/duplicate-after:return:1")
+    assert done.returncode == 2 and "the process exits at servers.py:" in done.stderr
 
 
 def test_repeated_effect_is_a_question_until_it_is_accepted(check_server, tmp_path):
