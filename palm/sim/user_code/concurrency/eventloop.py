@@ -160,7 +160,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             context.run(INHERITED_KIND.set, client_kind())
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
         self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        task.add_done_callback(self._forget)  # `awaited_tasks` ignores a callback only if it is a method of the loop
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[Unpack[Ts]], Any], *args: *Ts) -> asyncio.Future[Any]:
@@ -287,6 +287,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             for task in list(self._tasks):
                 with suppress(BaseException):  # a library's clean-up failed or was aborted, in a dead process
                     task.get_coro().close()
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.pop(task, None)
 
 
 def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) -> None:
