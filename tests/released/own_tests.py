@@ -31,6 +31,7 @@ REWRITTEN = [id for difference in ACCEPTED for id in difference.rewritten_tests]
 
 KNOWS_INTERNALS = (
     "b3be1ae2 tests/client/test_signals.py::test_handler_that_raises_between_functions_fails_no_message",
+    "22b156fa tests/django/test_django.py::test_model",  # its inner process calls methods of `TaskTable`
 )
 """The tests that name PALM's functions in a way that `public_only.py` cannot see."""
 
