@@ -5,8 +5,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Sequence
 
-from palm.core.delivery.sequence_ranges import split_into_runs
-
 
 class UnfinishedMessages:
     """The messages from the oldest unfinished one to the newest. They get the indexes 0, 1, 2 and so on.
@@ -34,16 +32,13 @@ class UnfinishedMessages:
 
     def finish(self, indexes: Sequence[int]) -> list[int]:
         """Return the sequence numbers of messages that have now finished."""
-        sequences = list[int]()
-        for run in split_into_runs(indexes):
-            if isinstance(run, range):
-                part = slice(run.start - self._first_index, run.stop - self._first_index)
-                sequences += self._sequences[part]
-                self._is_unfinished[part] = bytes(len(run))
-            else:
-                sequences += [self._sequences[index - self._first_index] for index in run]
-                for index in run:
-                    self._is_unfinished[index - self._first_index] = 0
+        if isinstance(indexes, range):
+            part = slice(indexes.start - self._first_index, indexes.stop - self._first_index)
+            sequences, self._is_unfinished[part] = self._sequences[part], bytes(len(indexes))
+        else:
+            sequences = [self._sequences[index - self._first_index] for index in indexes]
+            for index in indexes:
+                self._is_unfinished[index - self._first_index] = 0
         oldest = self._is_unfinished.find(1) if 1 in self._is_unfinished else self.span
         del self._sequences[:oldest], self._is_unfinished[:oldest]
         self._first_index += oldest

@@ -6,7 +6,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.client.flights import Flight, OpenMessages
-from palm.core.delivery.sequence_ranges import split_into_runs
 from palm.core.peers.link import Link
 from tests.core.nodes import instance_of
 from tests.support.examples import scaled
@@ -61,19 +60,3 @@ def test_messages_that_stay_together_get_no_individual_entries() -> None:
         assert rows.filter_open(chunk) == chunk and len(rows.payloads(chunk)) == len(chunk)
         assert rows.end(chunk) == len(chunk)
     assert not rows._flight_of and len(rows._ranges) == 1 and rows.first_open(0, 200) == 150
-
-
-@given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 80)), max_size=8), st.booleans())
-@settings(max_examples=scaled(100))
-def test_runs_keep_every_number_in_its_place(runs: list[tuple[int, int]], is_sorted: bool) -> None:
-    numbers = [number for start, count in runs for number in range(start, start + count)]
-    numbers = sorted(numbers) if is_sorted else numbers
-    assert [number for run in split_into_runs(numbers) for number in run] == numbers
-
-
-def test_runs_of_one_instance_end_without_individual_entries() -> None:
-    rows, some = OpenMessages(), range(256)
-    rows.add(some, [b"x" * one for one in some], Flight(None, some, 1, 0, 0, None))
-    ended = [*range(64), *range(128, 192)]
-    assert sum(map(rows.end, split_into_runs(ended))) == sum(ended)
-    assert not rows._flight_of and [len(rows.payload(one)) for one in rows] == [*range(64, 128), *range(192, 256)]

@@ -20,14 +20,3 @@ def test_messages_finish_in_any_order(batches, data):
             indexes = run
         assert messages.finish(indexes) == [model.pop(index) for index in indexes]
         assert (messages.next_index, messages.span) == (count, count - min(model, default=count))
-
-
-def test_messages_finish_in_interleaved_runs():
-    messages = UnfinishedMessages()
-    messages.add(range(1000, 1300))
-    for indexes, span in (
-        ([*range(64), 70, *range(128, 192)], 236),
-        ([*range(64, 70), *range(71, 128), *range(192, 290)], 10),
-    ):
-        assert messages.finish(indexes) == [1000 + index for index in indexes]
-        assert messages.span == span

@@ -156,7 +156,7 @@ def folder_tables(
     the rows `earlier`, and the tables to write. Raises ResultRejected if a value would change.
     """
     parts = [lambda: io.BytesIO(lines)]
-    if stored is not None and _is_settled(stored, hints) and not (b"-" in lines and _DOUBTFUL_ZERO.search(lines)):
+    if stored is not None and _is_settled(stored, hints) and not _DOUBTFUL_ZERO.search(lines):
         # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
         tables = [parse_lines(batch, stored, types) for batch in batches_of_lines(parts, scale=8)]
         if all(table is not None for table in tables):  # so the rows add nothing to the schema

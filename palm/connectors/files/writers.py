@@ -33,7 +33,7 @@ _FOREIGN_ENCODINGS = {
 }
 """The types that are rewritten, so that every sink has the same JSON whatever the job's source and function."""
 
-_decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False)).decode
+_decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
 
 
 def encode_lines(output: Output, format: Format) -> bytes:
@@ -41,16 +41,15 @@ def encode_lines(output: Output, format: Format) -> bytes:
     payloads = output.payloads
     if format == "lines":
         return b"\n".join([*payloads, b""])
-    text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
     try:
         deque(map(_decode_object, payloads), maxlen=0)
-        text.decode()
+        b"".join(payloads).decode()
     except (ValueError, RecursionError):
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
     if format != "parquet" and (foreign := foreign_columns(output.types)):
         columns = {name: (one, None) for name, one in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
-    text = text if payloads is output.payloads else b"".join(payloads)
+    text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
     if b"\r" in text or b"\t" in text or b"\n" in text:
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
         return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)

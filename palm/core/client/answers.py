@@ -9,7 +9,6 @@ from typing import Sequence
 from palm.core.client.jobs import JobState
 from palm.core.client.part_buffer import NoResult, part_ends
 from palm.core.delivery.parts import PartRange, sibling_runs
-from palm.core.delivery.sequence_ranges import split_into_runs
 from palm.core.message import Batch, Payload, Status, select_outcomes
 
 REJECTED = (Status.BUSY, Status.AWAY)
@@ -24,8 +23,7 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
     """
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
-    open_runs = map(job.open_messages.filter_open, split_into_runs(sequences))
-    if not are_unique or sum(map(len, open_runs)) < len(sequences):
+    if not are_unique or len(job.open_messages.filter_open(sequences)) < len(sequences):
         first: dict[int, int] = {}
         for i, sequence in enumerate(sequences):
             if sequence in job.open_messages:

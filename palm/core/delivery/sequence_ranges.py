@@ -24,25 +24,6 @@ def as_range(items: Sequence[int]) -> Sequence[int]:
     return expected if items[-1] == expected[-1] and items == list(expected) else items
 
 
-def split_into_runs(items: Sequence[int]) -> list[Sequence[int]]:
-    """Cut sequence numbers into slices, such that long runs of consecutive numbers become ranges.
-
-    The runs are found by bisection, which is only a guess unless the numbers ascend. `as_range` checks each guess.
-
-    >>> split_into_runs([7, *range(64, 128), *range(192, 256)])
-    [[7], range(64, 128), range(192, 256)]
-    """
-    if isinstance(items, range) or len(items) < 8 * MIN_RANGE_LENGTH:
-        return [items]
-    runs, start = list[Sequence[int]](), 0
-    # Stop if the runs are too short to save any time.
-    while start < len(items) and len(runs) <= 1 + start // (3 * MIN_RANGE_LENGTH):
-        stop = bisect_right(range(len(items)), items[start] - start, start + 1, key=lambda index: items[index] - index)
-        runs.append(as_range(items[start:stop]))
-        start = stop
-    return [*runs, items[start:]] if start < len(items) else runs
-
-
 def bounds_of(sequences: Sequence[int]) -> tuple[int, int]:
     """Return the lowest and the highest of some sequence numbers."""
     return (sequences[0], sequences[-1]) if isinstance(sequences, range) else (min(sequences), max(sequences))
@@ -73,10 +54,9 @@ class SequenceRange(Generic[Location]):
 
     def split_at(self, sequence: int) -> SequenceRange[Location]:
         """Truncate this range before `sequence`, and return the remainder."""
-        # The remainder keeps the list, because a long range is usually sent in short runs from its front.
-        rest = SequenceRange(range(sequence, self.stop), self.payloads, self.location)
-        self.stop, self.payloads = sequence, self.payloads[: sequence - self.start]
-        del rest.payloads[: sequence - self.start]
+        rest = SequenceRange(range(sequence, self.stop), self.payloads[sequence - self.start :], self.location)
+        del self.payloads[sequence - self.start :]
+        self.stop = sequence
         return rest
 
 
