@@ -6,6 +6,7 @@ It has no ids, registry, retries or ledger. `recv_multipart` and `zmq.asyncio` a
 from __future__ import annotations
 
 import json
+import os
 from itertools import repeat
 from time import perf_counter, perf_counter_ns
 from typing import Any
@@ -72,18 +73,17 @@ def serve_stage(onward: str) -> None:
 
 
 def serve_work(tasks: str, results: str) -> None:
-    """Run a worker that pulls tasks and pushes results. It announces itself with an empty message."""
+    """Run a worker that pulls tasks and pushes results. It answers an empty task with its process id."""
     from bench.butterfly import work
 
     context = zmq.Context()
     pull, push = _socket(context, zmq.PULL), _socket(context, zmq.PUSH)
     pull.connect(tasks)
     push.connect(results)
-    push.send(b"")
     while True:
         payload = pull.recv()
         work()
-        push.send(payload)
+        push.send(payload or str(os.getpid()).encode())
 
 
 def farm(tasks: str, results: str, workers: int, messages: int, payload_bytes: int, window: int) -> float:
@@ -92,8 +92,11 @@ def farm(tasks: str, results: str, workers: int, messages: int, payload_bytes: i
     push, pull = _socket(context, zmq.PUSH), _socket(context, zmq.PULL)
     push.bind(tasks)
     pull.bind(results)
-    for _ in range(workers):
-        pull.recv()
+    # A worker's two sockets connect independently, so only an answer shows that it can receive tasks.
+    connected = set()
+    while len(connected) < workers:
+        push.send(b"")
+        connected.add(pull.recv())
     return _pumped(push, pull, messages, payload_bytes, window, workers, True)
 
 
