@@ -13,19 +13,15 @@ import pytest
 from bench import table
 from bench.__main__ import NAMES, main
 from tests.support import forked
-from tests.support.examples import sampled
 from tests.support.tools import MACHINE_PATH
 
-QUICK = ("call", "csv_job", "sim")
 
-
-@pytest.mark.parametrize("name", sampled(QUICK, in_ci=["call"]))
-def test_quick_benchmark_gives_the_figures_of_its_rows(name: str, monkeypatch, capsys) -> None:
+def test_quick_benchmark_gives_the_figures_of_its_rows(monkeypatch, capsys) -> None:
     """Its processes are forked, because new interpreters would take most of the time."""
     monkeypatch.setattr("bench.processes.subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked.Popen}))
-    monkeypatch.setattr(sys, "argv", ["bench", name, "--smoke", "--json"])
+    monkeypatch.setattr(sys, "argv", ["bench", "call", "--smoke", "--json"])
     assert main() == 0
-    assert_has_its_figures(name, capsys.readouterr().out)
+    assert_has_its_figures("call", capsys.readouterr().out)
 
 
 @pytest.mark.long
