@@ -26,6 +26,8 @@ from unittest.mock import MagicMock
 import pytest
 
 PUBLIC_MODULES = re.compile(r"palm(\.(errors|testing(\.strategies)?|django(\.testing)?|otel|cli\.main))?")
+DJANGO_HELPERS = ("palm.django.journal", "palm.django.tasks_api")
+"""The internals through which the tests of Django's contract get the journal's URL and Django's own exceptions."""
 MOVED_HELPERS = {
     "EPOCH_NS": "palm.sim.user_code.system.import_time",
     "Ports": "palm.real.etcd",
@@ -74,7 +76,7 @@ def _get_or_mock(module: object, name: str) -> object:
 
 
 def _is_internal(module: str) -> bool:
-    return module.startswith("palm.") and not PUBLIC_MODULES.fullmatch(module)
+    return module.startswith("palm.") and not PUBLIC_MODULES.fullmatch(module) and module not in DJANGO_HELPERS
 
 
 @cache
