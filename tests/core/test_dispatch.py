@@ -444,7 +444,11 @@ class DispatchMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def answer(self, data: st.DataObject) -> None:
         worker = data.draw(st.sampled_from([one for one, has in self.has.items() if has]))
-        some = data.draw(st.lists(st.sampled_from(sorted(self.has[worker])), min_size=1, unique=True))
+        self.answer_from(
+            worker, data.draw(st.lists(st.sampled_from(sorted(self.has[worker])), min_size=1, unique=True))
+        )
+
+    def answer_from(self, worker: Peer, some: list[int]) -> None:
         groups = self.dispatch.on_answered(worker, HEADER, some)
         assert sum(len(indices) for _, indices in groups) == len(set(some) - self.cancelled)
         if set(some) & self.cancelled:
@@ -483,8 +487,8 @@ class DispatchMachine(RuleBasedStateMachine):
                 self.ask(3 + self.restarts, credit=2)
 
     @precondition(lambda self: self.open)
-    @rule(data=st.data())
-    def cancel(self, data: st.DataObject) -> None:
+    @rule(data=st.data(), is_too_late=st.booleans())
+    def cancel(self, data: st.DataObject, is_too_late: bool) -> None:
         """Cancel messages. Queued ones end, and assigned ones count against their worker until it answers."""
         some = data.draw(st.sets(st.sampled_from(sorted(self.open)), min_size=1))
         ended, workers = self.dispatch.cancel(HEADER.job, some)
@@ -494,6 +498,9 @@ class DispatchMachine(RuleBasedStateMachine):
         self.cancelled |= some & with_workers
         self.open -= some - with_workers
         self.assign()
+        if is_too_late:  # independent answers rarely hit a cancelled message
+            for worker in workers:
+                self.answer_from(worker, sorted(self.has[worker]))
 
     @invariant()
     def every_open_message_is_tracked(self) -> None:

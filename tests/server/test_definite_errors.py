@@ -53,6 +53,10 @@ FAULTS = {
 @example(True, ["shop.stock"], "rollback", 8, [0], {"timeout": 1}, False)
 @example(True, ["shop.stock"], "rollback", 8, [0], {"deadline": 1}, False)
 @example(False, ["shop.stock"], "freeze", 0, [0], {"timeout": 1}, False)
+@example(True, ["shop.stock"], "rollback", 8, [0], {"timeout": 6}, True)
+@example(True, ["shop.stock"], "stop", 8, [0], {"timeout": 1}, False)
+@example(True, ["shop.stock"], "cut", 8, [0], {"deadline": 1}, False)
+@example(True, ["shop.stock"], "freeze", 0, [0], {"timeout": 1}, False)
 @given(
     is_warm=st.sampled_from([True, True, False]),
     route=st.sampled_from([["shop.stock"], ["shop.stock", "shop.price"]]),
