@@ -227,9 +227,9 @@ class Pipe(Generic[T]):
                 return
 
     def _apply_loss(self, fate: FrameFate, draw: float) -> None:
-        if not self._burst and draw < self.path.link.loss:
+        if self._burst <= 0 and draw < self.path.link.loss:
             self._burst = self.path.link.burst
-        if self._burst:
+        if self._burst > 0:
             self._burst -= 1
             fate.lost = "lost"
 

@@ -80,6 +80,14 @@ def test_loss_follows_its_probability_and_burst_length() -> None:
     assert len(runs) > 20 and all(set(range(n, min(n + 5, 10_000))) <= set(missing) for n in runs)
 
 
+def test_fractional_burst_is_rounded_up() -> None:
+    fractional, whole = (Wire(Link(Fixed(1000), loss=0.05, burst=burst)) for burst in (2.5, 3))
+    for wire in (fractional, whole):
+        wire.send(500)
+        wire.kernel.run()
+    assert fractional.items == whole.items
+
+
 def test_link_can_duplicate_and_reorder_frames() -> None:
     """No frame is lost."""
     wire = Wire(Link(Uniform(1000, 2000), twice=0.2, shuffle=0.2))
