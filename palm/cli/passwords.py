@@ -9,9 +9,11 @@ _IN_URL = re.compile(
     (?<!\w)
     (?! https?://[^\s/:]*:\d+[/,] )            # a web address with a port is left alone, even if its path has an @
     ( \w* :/+ [^\s/:\[]* :                     # the user; a URL that was read as a path has only one slash
-      | \w+ : (?= [^\s/]+ @ [\w.-]+ : \d{4} )  # or that of an etcd endpoint, which has a port but no scheme
+      | \w+ : (?= [^\s/]+ (?: [ ] [^\s/]+ ){0,8}
+                  @ [\w.-]+ : \d{4} )          # or that of an etcd endpoint, which has a port but no scheme
     )
     (?: \S+ (?=@)                              # up to the last @, because the password may have an unescaped one
+      | (?!\d+\b) \S [^@\n]{0,100} \S+ (?=@)   # with spaces, unless it begins like a port that other text follows
       | [^\s/]{20,}                            # too long for a port, so the message was cut before the @
     )
     """,

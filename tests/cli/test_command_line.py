@@ -106,12 +106,15 @@ CONNECTION_STRINGS = [
     "postgresql://shop:hunter2@127.0.0.1/shop",
     "postgresql://shop:a@b/hunter2@127.0.0.1/shop",
     "postgresql://:hunter2@127.0.0.1/shop",
+    "postgresql://shop:my hunter2@127.0.0.1/shop",
+    "postgresql://shop:hunter2 and a@hunter2@127.0.0.1/shop",
     f"postgresql://shop:hunter2{'0' * 300}@127.0.0.1/shop",
     "postgresql://127.0.0.1/shop?password=hunter2&sslmode=require",
     "dbname=shop password=hunter2",
     "dbname=shop password = 'my hunter2'",
     "https://root:hunter2@127.0.0.1",
     "root:hunter2@127.0.0.1:2379",
+    "root:my hunter2@127.0.0.1:2379",
 ]
 
 
@@ -139,6 +142,8 @@ def test_unknown_password_option_hides_its_value(capsys: pytest.CaptureFixture[s
     [
         "GET http://localhost:8080/users/bob@example.com failed",
         "http://etcd-1:2379,etcd-2.internal.example:2379",
+        "redis://cache:6379 has no entry for bob@example.com",
+        "s3://bucket: access denied for bob@example.com",
         "the task video:clean@2030-01-31T02:00:00Z",
         "--password (did you mean '--user'?)",
     ],
