@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from hashlib import blake2b
 
-from palm.core.bounded import put_bounded
 from palm.core.delivery.parts import path_of
 from palm.core.kinds import kind_of
 from palm.core.store.key_value import MAX_CALLERS
@@ -26,9 +26,9 @@ class Origins:
     """
 
     def __init__(self) -> None:
-        self._tokens: dict[str, int] = {}
+        self._tokens: OrderedDict[str, int] = OrderedDict()
         """The fencing token for each job. The number of jobs in this cache is limited to the maximum number of jobs
-        that the store tracks.
+        that the store tracks. Threads share the cache, so it needs the atomic `popitem` and cannot use `put_bounded`.
         """
 
     def attach(self, server: object, operations: StoreOperations, wake: Wake, request: Request) -> Steps[Request]:
@@ -53,7 +53,9 @@ class Origins:
             version = yield from operations.now(wake)
             # If the message is cancelled, another instance may already have taken over its job, so use the oldest
             # token, 0.
-            put_bounded(self._tokens, origin.scope, 0 if work.is_over(work.index) else version.number, MAX_CALLERS)
+            self._tokens[origin.scope] = 0 if work.is_over(work.index) else version.number
+            if len(self._tokens) > MAX_CALLERS:
+                self._tokens.popitem(last=False)
         origin = origin._replace(token=self._tokens[origin.scope])
         return request._replace(origin=origin) if request.op in WRITES else request
 
