@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import OrderedDict
 from contextlib import ExitStack, closing
 from dataclasses import replace as replace_fields
 from functools import cached_property
@@ -23,7 +24,6 @@ from palm.connectors.files.direct.ranges import RangeReader, Rows
 from palm.connectors.files.direct.shuffle import Shuffle
 from palm.connectors.files.direct.splits import Answer, Failed, FileRange, Problem, Request, Split, version_of
 from palm.connectors.files.locations import Location, error_text, without_secrets
-from palm.core.bounded import put_bounded
 from palm.core.effect import Invoke
 from palm.core.message import Failure, Status
 from palm.core.route import Stage
@@ -54,7 +54,7 @@ class SplitQueue:
         self.instance, self.create_signal = instance, create_signal
         self.allowed = AllowedFiles(instance.settings.allow_files)
         self.numbers = count()
-        self.decisions: dict[bytes, FileDecisions] = {}
+        self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
 
     @cached_property
     def columns(self) -> dict[str, FunctionColumns]:
@@ -83,6 +83,12 @@ class SplitQueue:
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
         """Do nothing, as for `withdraw`."""
+
+    def remember(self, key: bytes, decisions: FileDecisions) -> None:
+        """Keep a file's decisions for its other splits. Their threads need the atomic `popitem`."""
+        self.decisions[key] = decisions
+        if len(self.decisions) > REMEMBERED_FILES:
+            self.decisions.popitem(last=False)
 
     def _run(self, split: Invocation) -> bytes | Status:
         attempt = None
@@ -191,7 +197,7 @@ class _Attempt:
         if isinstance(reader := source.reader, CsvRows):
             key = msgspec.msgpack.encode((request.url, one.name, one.version, request.options, request.functions))
             reader.decisions = self._queue.decisions.get(key, reader.decisions)
-            stack.callback(lambda: put_bounded(self._queue.decisions, key, reader.decisions, REMEMBERED_FILES))
+            stack.callback(self._queue.remember, key, reader.decisions)
         return source
 
     def _check_version(self, one: FileRange) -> None:
