@@ -10,6 +10,9 @@ An invariant finds nothing in a state that no example reaches. A model lists its
             reach("replay while the key's owner waits")
 
 For a state machine, set `Machine.TestCase.pytestmark = [pytest.mark.reaches(...)]`.
+
+CI's fixed examples must reach every state, and so must the many examples of `nox -s whole`. The few examples of a new
+seed often miss one by chance, so with `--hypothesis-seed` alone a miss only shows in the counts.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from collections import Counter
 from collections.abc import Generator
 
 import pytest
+
+from tests.support.examples import ALL
 
 _counts = Counter[str]()
 
@@ -39,7 +44,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     counts = {state: _counts[state] for mark in item.iter_markers("reaches") for state in mark.args}
     if counts and report.when == "call" and report.passed:
         report.user_properties.append(("reached", counts))
-        if missed := [state for state, count in counts.items() if not count]:
+        missed = [state for state, count in counts.items() if not count]
+        is_small_sample = item.config.getoption("hypothesis_seed", None) is not None and not ALL
+        if missed and not is_small_sample:
             report.outcome = "failed"
             report.longrepr = f"no example reached: {'; '.join(missed)}"
     return report
