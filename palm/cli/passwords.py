@@ -7,8 +7,9 @@ import re
 _IN_URL = re.compile(
     r"""
     (?<!\w)
-    (?! https?://[^\s/:]*:\d+[/,] )            # a web address with a port is left alone, even if its path has an @
-    ( \w* :/+ [^\s/:\[]* :                     # the user; a URL that was read as a path has only one slash
+    (?! https?://[^\s/:]*:\d+[/,"] )           # a web address with a port is left alone, even if its path has an @
+    (?! (?:\d\dT)? \d\d:\d\d )                 # so is a time of day: scanning on from each would take quadratic time
+    ( \w* :/+ [^\s/:\["]* :                    # the user; a URL that was read as a path has only one slash
       | \w+ : (?= [^\s/]+ (?: [ ] [^\s/]+ ){0,8}
                   @ [\w.-]+ : \d{4} )          # or that of an etcd endpoint, which has a port but no scheme
     )
