@@ -107,6 +107,8 @@ CONNECTION_STRINGS = [
     "postgresql://shop:a@b/hunter2@127.0.0.1/shop",
     "postgresql://:hunter2@127.0.0.1/shop",
     "postgresql://shop:my hunter2@127.0.0.1/shop",
+    "postgresql://shop:12 hunter2@127.0.0.1/shop",
+    "postgresql://shop:a@b hunter2@127.0.0.1/shop",
     "postgresql://shop:hunter2 and a@hunter2@127.0.0.1/shop",
     f"postgresql://shop:hunter2{'0' * 300}@127.0.0.1/shop",
     "postgresql://127.0.0.1/shop?password=hunter2&sslmode=require",
@@ -119,13 +121,14 @@ CONNECTION_STRINGS = [
 
 
 @pytest.mark.parametrize("subcommand", SUBCOMMANDS)
-def test_usage_errors_hide_passwords(subcommand: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors_hide_passwords(subcommand: str, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """The connection string is given as each positional argument, and as the value of each option."""
     parser = make_parser([subcommand])
     [subparsers] = parser._subparsers._group_actions
     options = subparsers.choices[subcommand]._option_string_actions.keys() - {"-h", "--help"}
     for before in [["--journal"], [subcommand], *([subcommand, word] for word in (*options, "a.b", "--jornal"))]:
         for text in CONNECTION_STRINGS:
+            monkeypatch.setattr("sys.argv", ["palm", *before, text])
             with suppress(SystemExit):
                 parser.parse_args([*before, text])
             assert "hunter2" not in capsys.readouterr().err, (before, text)
@@ -144,6 +147,8 @@ def test_unknown_password_option_hides_its_value(capsys: pytest.CaptureFixture[s
         "http://etcd-1:2379,etcd-2.internal.example:2379",
         "redis://cache:6379 has no entry for bob@example.com",
         "s3://bucket: access denied for bob@example.com",
+        "app.py:Shop cannot reach root@10.0.0.1:2379",
+        "kafka://broker:orders has no group shop@eu",
         '{"url":"https://example.com","created":"2030-01-31T02:00:00Z","mail":"bob@example.com"}',
         '{"url":"https://example.com","created":"2030-01-31T02:00:00Z"}',
         '{"url":"http://localhost:8080","mail":"bob@example.com"}',
