@@ -102,6 +102,7 @@ class Expected:
         self._rng, self._stages, self._identity = rng, stages, (id, stages[0][0], {"owner": id})
         self._stage, self._failed_tries, self._is_past_once = 0, 0, False
         self._gap, self._progress_stage = (0, SOON_S), None
+        self._planned: set[int] = set()
         while self._stage < len(stages) and self.payload is not None:
             self._run()
         self.tries.append(None)
@@ -109,7 +110,8 @@ class Expected:
     def _run(self) -> None:
         (server, function), number = self._stages[self._stage], len(self.runs)
         checkpoint = self.progress if self._progress_stage == self._stage else None
-        is_first_visit = all(run.stage != self._stage for run in self.runs)
+        is_first_visit = self._stage not in self._planned
+        self._planned.add(self._stage)
         self.runs.append(Run(server, self._stage, self._failed_tries + 1, self.payload, checkpoint, self._identity))
         self.gaps.append((0, PLANNED_S) if is_first_visit else self._gap)
 
@@ -149,6 +151,8 @@ class Expected:
 
     def _die(self, server: str, function: str) -> None:
         reach(f"a process dies at {server}")
+        if server != "bare":  # its new dispatcher must find out again where the later stages can run
+            self._planned = set(range(self._stage + 1))
         self._try_again(palm.FateUnknown)
         if function == "once":  # the next claim ends it
             self._fail(palm.FateUnknown)
