@@ -60,6 +60,7 @@ def test_dispatcher_is_removed_exactly_when_it_counts_as_dead(journal: Journal, 
     start_afresh(journal)
     rng, observer, ids = Random(seed), Roster("mail", "observer", ""), map(str, count())
     others, registered, silence_rate = dict[str, Other](), set[str](), rng.choice([0.02, 0.2])
+    dead: dict[str, float] = {}
 
     def beat(other: Other) -> None:
         other.seen_at, other.silent_s = Clock.now, None
@@ -80,6 +81,8 @@ def test_dispatcher_is_removed_exactly_when_it_counts_as_dead(journal: Journal, 
         known = {id: other for id, other in others.items() if other.silent_s is not None}
         registry = rng.choice([registered, registered, None])
         causes = {id: cause for id, other in known.items() if (cause := cause_of_death(id, other, registry))}
+        for id in dead:  # one that has escaped its removal is judged again after the observer's next heartbeat
+            causes.pop(id, None)
         dead = observer.find_dead(lambda registry=registry: registry)
         assert {id for id in dead if id in known} == causes.keys()
 
