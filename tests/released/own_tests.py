@@ -29,10 +29,10 @@ NOT_BEHAVIOUR = (
 
 REWRITTEN = [id for difference in ACCEPTED for id in difference.rewritten_tests]
 
-KNOWS_INTERNALS = (
-    "b3be1ae2 tests/client/test_signals.py::test_handler_that_raises_between_functions_fails_no_message",
-    "22b156fa tests/django/test_django.py::test_model",  # its inner process calls methods of `TaskTable`
-)
+KNOWS_INTERNALS = {
+    "b3be1ae2": ["tests/client/test_signals.py::test_handler_that_raises_between_functions_fails_no_message"],
+    "22b156fa": ["tests/django/test_django.py::test_model"],  # its inner process calls methods of `TaskTable`
+}
 """The tests that name PALM's functions in a way that `public_only.py` cannot see."""
 
 DJANGO_PROJECT = "tests/django/project/"
@@ -54,6 +54,7 @@ def main(arguments: list[str]) -> int:
 
 
 def regressions_since(release: str, options: list[str]) -> list[str]:
+    options = [*options, *(f"--deselect={test}" for test in KNOWS_INTERNALS.get(release, ()))]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         extract(release, folder)
@@ -63,7 +64,6 @@ def regressions_since(release: str, options: list[str]) -> list[str]:
         shutil.rmtree(folder / "palm")
         shutil.copytree(ROOT / "palm", folder / "palm")
         failed = [test for test in failed_tests(folder, options) if not is_accepted(test)]
-        failed = [test for test in failed if f"{release} {test}" not in KNOWS_INTERNALS]
         if not failed:
             return []
         shutil.rmtree(folder / "palm")
