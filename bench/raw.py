@@ -93,7 +93,7 @@ def farm(tasks: str, results: str, workers: int, messages: int, payload_bytes: i
     push.bind(tasks)
     pull.bind(results)
     # A worker's two sockets connect independently, so only an answer shows that it can receive tasks.
-    connected = set()
+    connected: set[bytes] = set()
     while len(connected) < workers:
         push.send(b"")
         connected.add(pull.recv())
