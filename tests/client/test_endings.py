@@ -134,7 +134,8 @@ def test_abandoned_jobs_leak_nothing(client: Client) -> None:
         for _ in client.map(numbers(), "letters.echo"):
             break
     wait_until(lambda: threading.active_count() <= before, 60, lambda: str(threading.enumerate()))
-    assert not client._palm_core.jobs
+    # The client's own thread ends a job, so that may happen after the job's thread has exited.
+    wait_until(lambda: not client._palm_core.jobs, 60, lambda: repr(client))
 
 
 @in_loop
