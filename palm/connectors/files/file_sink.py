@@ -25,6 +25,7 @@ from palm.connectors.files.merge_progress import MergeProgress
 from palm.connectors.files.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.readers import format_of
+from palm.connectors.files.write_options import WriteOptions
 from palm.connectors.files.writers import Opener, encode_lines, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
@@ -56,7 +57,10 @@ outside the output directory, a hidden file, or the same file name as another id
 class FileSink:
     """The implementation of `Files` as a sink."""
 
-    def __init__(self, location: Location, options: ReadOptions, job: JobContext) -> None:
+    def __init__(
+        self, location: Location, options: ReadOptions, job: JobContext, write_options: WriteOptions | None = None
+    ) -> None:
+        self._write_options = write_options or WriteOptions()
         self._location = location
         self._job = job
         self._target = target = location.pattern
