@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "22b156fa"
-"""Release 0.6.0."""
+COMMIT = "24c9d519"
+"""Release 0.7.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

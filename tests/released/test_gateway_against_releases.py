@@ -1,4 +1,4 @@
-"""HTTP clients get the same statuses and effects from real processes as on releases 0.4.0 and 0.5.0."""
+"""HTTP clients get the same statuses and effects from real processes as on releases 0.4.0 to 0.7.0."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.test_programs_against_releases import LATEST, NEWER, OLDER
+from tests.released.test_programs_against_releases import NEWER, OLDER, RECENT
 from tests.released.test_together import SCRIPT
 from tests.released.trees import tree_of
 from tests.support.cluster import Cluster, cluster, wait_until
@@ -66,7 +66,7 @@ def disconnect_during(send, route: str, folder: Path) -> None:
 
 def test_statuses_are_as_released_and_a_disconnect_stops_no_transfer(run_folder: Path, tmp_path: Path) -> None:
     answers, effects = {}, {}
-    for release in (OLDER, NEWER, LATEST, ""):
+    for release in (OLDER, NEWER, *RECENT, ""):
         with cluster() as deployment:
             script, folder = script_of(release, run_folder), tmp_path / (release or "now")
             send = start(deployment, script, script)
@@ -76,8 +76,9 @@ def test_statuses_are_as_released_and_a_disconnect_stops_no_transfer(run_folder:
             for effect in ("debited", "ended"):
                 wait_for(folder / effect)
             effects[release] = sorted(path.name for path in folder.iterdir())
-    assert answers[""] == answers[LATEST] == answers[NEWER] == answers[OLDER]
-    assert effects[""] == effects[LATEST] == effects[OLDER] and "credited" in effects[""]
+    assert answers[""] == answers[NEWER] and "credited" in effects[""]
+    for release in (OLDER, *RECENT):
+        assert (answers[""], effects[""]) == (answers[release], effects[release]), release
 
 
 @pytest.mark.parametrize("release", [OLDER, NEWER, ""])

@@ -59,7 +59,7 @@ def test_every_public_class_and_its_values_load(released: str) -> None:  # noqa:
     assert sum(arguments is not None for _, _, arguments, _ in samples) > 40
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:])
+@pytest.mark.parametrize("release", RELEASES[-2:])
 def test_previous_release_loads_current_values(released: str) -> None:  # noqa: F811  # a fixture
     """During a deploy, a new server may return such a value to an old client."""
     samples = pickle.loads(run_in(released, public_values.__file__))

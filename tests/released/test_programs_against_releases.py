@@ -1,8 +1,8 @@
 """Generated programs have the same effects, results, errors, dead letters and HTTP statuses as on 0.4.0 and 0.5.0.
 
-The cancellations that 0.6.0 handled stay as they were, and a worker is free soon after its caller's timeout. The
-exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message of a
-failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
+The cancellations that 0.6.0 and 0.7.0 handled stay as they were, and a worker is free soon after its caller's timeout.
+The exceptions are those of `tests.released.accepted`. `tests/released/programs.py` runs the programs, and the message
+of a failure includes its input. `PALM_ALL_EXAMPLES=yes` makes it a long run.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from tests.released.trees import ROOT, tree_of
 from tests.support.examples import ALL
 from tests.support.rare_states import reach
 
-OLDER, NEWER, LATEST = "b3be1ae2", "c0e285a0", "22b156fa"
+OLDER, NEWER = "b3be1ae2", "c0e285a0"
+RECENT = ["22b156fa", "24c9d519"]
 SEEDS = range(20 if ALL else 1)
 CALL_PROGRAMS, TIMED_PROGRAMS, JOB_PROGRAMS = (100, 20, 40) if ALL else (2, 1, 12)
 
@@ -336,13 +337,14 @@ def test_worker_is_free_soon_after_its_callers_timeout(seed: int, run_folder: Pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
-def test_short_functions_behave_as_in_the_latest_release(seed: int, run_folder: Path) -> None:
+@pytest.mark.parametrize("release", RECENT)
+def test_short_functions_behave_as_in_recent_releases(release: str, seed: int, run_folder: Path) -> None:
     rng = random.Random(seed)
     programs = RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)]
     for program, latest, now in zip(
-        programs, run(tree_of(LATEST, run_folder), programs), run(ROOT, programs), strict=True
+        programs, run(tree_of(release, run_folder), programs), run(ROOT, programs), strict=True
     ):
-        if program["form"] == "async generator":  # see `accepted.WAITING_GENERATOR_CONTINUES`
+        if program["form"] == "async generator" and release == RECENT[0]:  # see `accepted.WAITING_GENERATOR_CONTINUES`
             assert now["outcomes"] == latest["outcomes"], json.dumps(program)
             assert finished(set(latest["effects"])) <= set(now["effects"]), json.dumps(program)
         else:

@@ -19,8 +19,8 @@ from tests.released import keyed
 from tests.released.trees import tree_of
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
 
-RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0", "22b156fa"]
-"""The commits of all releases, from 0.1.0 to 0.6.0."""
+RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2", "c0e285a0", "22b156fa", "24c9d519"]
+"""The commits of all releases, from 0.1.0 to 0.7.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
@@ -44,8 +44,8 @@ runpy.run_module("palm", run_name="__main__")
 
 
 def releases_from(first: int) -> list[object]:
-    """Return `RELEASES[first:]` as test parameters. CI runs only the newest."""
-    return [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[first:-1]), RELEASES[-1]]
+    """Return `RELEASES[first:]` as test parameters. CI runs only the last two."""
+    return [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[first:-2]), *RELEASES[-2:]]
 
 
 @pytest.fixture
@@ -292,7 +292,7 @@ def test_map_reduce_follows_a_stage_of_an_older_release(released: str, scripts: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES[3:])
+@pytest.mark.parametrize("release", RELEASES[3:6])  # 0.7.0 was the first with timers and `Merge`
 def test_older_client_refuses_timed_and_merged_jobs(released: str, tmp_path: Path) -> None:
     """The timed job is new, and the merged one has been stopped by its source."""
     server = """if True:
