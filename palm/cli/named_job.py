@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
 
 _FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
-_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database", "direct", "standby")
+_SINK_OPTIONS = ("replace", "partition_by")
+_OPTIONS = ("journal", *_FILE_OPTIONS, "incremental", *_SINK_OPTIONS, "query", "table", "database", "direct", "standby")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -46,6 +47,24 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--standby", action="store_const", const=True, help="wait while another process runs the job, then take over"
+    )
+    group.add_argument(
+        "--incremental",
+        action="store_const",
+        const=True,
+        help="read the new files of --in when the command is repeated",
+    )
+    group.add_argument(
+        "--replace",
+        action="store_const",
+        const=True,
+        help="delete the files of earlier jobs from the folder of --out when the job has finished",
+    )
+    group.add_argument(
+        "--partition-by",
+        action="append",
+        metavar="COLUMN",
+        help="write --out to a folder for each value of this column, such as day=2026-12-30; repeatable",
     )
     group.add_argument(
         "--format",
@@ -144,12 +163,20 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--database applies only to --query and --table")
     if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):
         raise BadRequest("--format, --chunk, --encoding, --skip-lines and the CSV options need files: add --in FILE")
+    if args.incremental and not _reads_files(args):
+        raise BadRequest("--incremental needs files: add --in with a directory or a quoted glob")
+    if _options_that_are_set(args, _SINK_OPTIONS) and not _writes_files(args):
+        raise BadRequest("--replace and --partition-by need a folder of files: add --out 'out/{id}.parquet'")
     check_not_an_input(args.target, [args.source])
 
 
 def _reads_files(args: argparse.Namespace) -> bool:
     is_pipe = os.path.exists(args.source) and not os.path.isfile(args.source) and not os.path.isdir(args.source)
     return args.source != "-" and not is_pipe and not args.source.startswith("kafka://")
+
+
+def _writes_files(args: argparse.Namespace) -> bool:
+    return args.target != "-" and not args.target.startswith("kafka://")
 
 
 def _source(args: argparse.Namespace) -> Any:
@@ -162,7 +189,7 @@ def _source(args: argparse.Namespace) -> Any:
     if args.query:
         return Query(args.query, url=args.database)
     if _reads_files(args):
-        return InputFiles(args.source, **_options_that_are_set(args, _FILE_OPTIONS))
+        return InputFiles(args.source, incremental=bool(args.incremental), **_options_that_are_set(args, _FILE_OPTIONS))
     return _kafka(args.source) if args.source.startswith("kafka://") else _piped_lines(args.source)
 
 
@@ -171,8 +198,10 @@ def _sinks(args: argparse.Namespace) -> list[Any]:
     from palm.connectors.sql.table import Table
 
     sinks: list[Any] = [Table(args.table, url=args.database)] if args.table else []
-    if args.target != "-":
-        sinks.append(_kafka(args.target) if args.target.startswith("kafka://") else Files(args.target))
+    if _writes_files(args):
+        sinks.append(Files(args.target, **_options_that_are_set(args, _SINK_OPTIONS)))
+    elif args.target != "-":
+        sinks.append(_kafka(args.target))
     return sinks
 
 

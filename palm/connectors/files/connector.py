@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
-from dataclasses import replace
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
@@ -12,6 +12,7 @@ from palm.connectors.files.file_sink import FileSink
 from palm.connectors.files.file_source import FileSource
 from palm.connectors.files.locations import Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink
 from palm.named_jobs.job_types import JobTypes
@@ -60,6 +61,10 @@ class Files(FileConnector):
         spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
             such as `=1+1`. A source removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
+        incremental: Whether running a finished job again reads the files that it has not read yet. Only for a source.
+        replace: Whether the job's files replace those of earlier jobs in the folder. Only for a sink with `{id}`.
+        partition_by: The column or columns whose values name the folders of the output files, as in `day=2026-12-30`.
+            Only for a sink with `{id}`.
 
     Raises:
         BadRequest: An argument is invalid.
@@ -133,6 +138,9 @@ class Files(FileConnector):
         date_format: str | None = None,
         spreadsheet: bool = False,
         storage_options: Mapping[str, Any] | None = None,
+        incremental: bool = False,
+        replace: bool = False,
+        partition_by: str | Sequence[str] | None = None,
     ) -> None:
         if not isinstance(path, str | os.PathLike) or not os.fspath(path):
             raise BadRequest(f"path is {path!r:.80}: use one file, directory, glob or URL, such as 'in/*.csv'")
@@ -142,6 +150,16 @@ class Files(FileConnector):
             raise BadRequest(
                 "chunk= cannot be used with format='whole', which does not split files: use another format"
             )
+        if not isinstance(incremental, bool):
+            raise BadRequest(f"incremental is {incremental!r:.80}: use True or False")
+        write_options = WriteOptions.from_arguments(replace=replace, partition_by=partition_by)
+        if incremental and write_options != WriteOptions():
+            raise BadRequest(
+                "incremental= applies to a source, and replace= and partition_by= to a sink: "
+                "pass them to different Files"
+            )
+        # These have long names because programs subclass `Files`, and may have given the obvious ones a meaning.
+        self._palm_is_incremental, self._palm_write_options = incremental, write_options
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
         self._options = ReadOptions(
@@ -159,7 +177,7 @@ class Files(FileConnector):
         Files.__init__(self, state["_url"])  # sets the attributes that an earlier release's pickle lacks
         vars(self).update(state)
         if "_chunk" in state:  # release 0.3.0 kept it apart from the other options
-            self._options = replace(self._options, chunk=vars(self).pop("_chunk"))
+            self._options = dataclasses.replace(self._options, chunk=vars(self).pop("_chunk"))
 
     @property
     def is_one_file(self) -> bool:
@@ -171,21 +189,28 @@ class Files(FileConnector):
 
     def describe(self) -> str:
         """Internal: identify the files. The description omits the parsing options, so that the user can correct these
-        options and still resume the job.
+        options and still resume the job. It has the options that earlier releases lack, so that they refuse the job.
         """
-        options = {"format": self._options.format, "chunk": self._options.chunk}
+        options = {
+            "format": self._options.format,
+            "chunk": self._options.chunk,
+            "incremental": self._palm_is_incremental,
+            "partition_by": list(self._palm_write_options.partition_by),
+            "replace": self._palm_write_options.replace,
+        }
         arguments = "".join(f", {name}={value!r}" for name, value in options.items() if value)
         return f"Files({without_secrets(self._url)!r}{arguments})"
 
     def open(self, job: JobContext) -> None:
         """Internal: prepare for a run of the job. A sink checks its output path."""
         self._types, self._sinks = job.types or JobTypes(), job.sinks
+        _check_role(self, is_sink=job.is_sink)
         if job.is_sink:
             if self._is_directory or self._options.chunk:
                 raise BadRequest(
                     f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
                 )
-            self._sink = FileSink(self._locate(is_output=True), self._options, job)
+            self._sink = FileSink(self._locate(is_output=True), self._options, job, self._palm_write_options)
             self.linger_s = self._sink.linger_s
 
     def close(self) -> None:
@@ -197,8 +222,7 @@ class Files(FileConnector):
     def read(self, position: Any) -> Batch | None:
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
-            location = self._locate(is_output=False)
-            self._check_sinks(location)
+            location = FilesInternals(self).locate_input()
             self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
         return self._source.read(position)
 
@@ -242,3 +266,47 @@ class Files(FileConnector):
         """Internal: complete the output file, and remove the temporary files."""
         assert self._sink is not None, "open() must be called first"
         self._sink.finish()
+
+
+class FilesInternals:
+    """Internal: the parts of a `Files` that a direct job needs. They are not attributes of `Files`, because those could
+    collide with a subclass's own.
+    """
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+
+    @property
+    def url(self) -> str:
+        """The absolute path or the URL, with its secrets."""
+        return self._files._url
+
+    @property
+    def read_options(self) -> ReadOptions:
+        return self._files._options
+
+    @property
+    def write_options(self) -> WriteOptions:
+        return self._files._palm_write_options
+
+    @property
+    def is_incremental(self) -> bool:
+        return self._files._palm_is_incremental
+
+    @property
+    def file_sink(self) -> FileSink | None:
+        """The implementation of the sink, or None unless the `Files` is open as a sink."""
+        return self._files._sink
+
+    def locate_input(self) -> Location:
+        """Return the location of an open source. Raises BadRequest if a sink of the job would overwrite an input."""
+        location = self._files._locate(is_output=False)
+        self._files._check_sinks(location)
+        return location
+
+
+def _check_role(files: Files, *, is_sink: bool) -> None:
+    if is_sink and files._palm_is_incremental:
+        raise BadRequest(f"incremental= applies only to a source, and not to the sink {files}")
+    if not is_sink and files._palm_write_options != WriteOptions():
+        raise BadRequest(f"replace= and partition_by= apply only to a sink, and not to the source {files}")
