@@ -77,6 +77,8 @@ class JobTypes:
         self.saved = self.dump()
         self.has_pairs = False
         self._warned_sinks: set[str] = set()
+        self._has_warned_of_text = False
+        self._returns: set[str] = set()
         self._route = route
         self._describe = describe
         self._columns: dict[int, FunctionColumns | None] = {}
@@ -119,6 +121,15 @@ class JobTypes:
         columns = self._columns_of(0) if self._route else FunctionColumns()
         return None if columns is None else columns.payload
 
+    def parameter(self) -> str:
+        """Return `FunctionColumns.takes` for the route's first function."""
+        columns = self._columns_of(0) if self._route else None
+        return columns.takes if columns else ""
+
+    def returns_tables(self) -> bool:
+        """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""
+        return bool(self._returns) and self._returns <= {"table", "array"}
+
     def result(self) -> ColumnType:
         """Return the type of the job's results. Columns that the last function does not declare keep the type that
         they had earlier on the route, or in the source.
@@ -135,7 +146,7 @@ class JobTypes:
 
     def has_untyped_results(self) -> bool:
         """Whether the results may have columns whose types the last function does not declare."""
-        return _is_untyped(self._declared)
+        return _is_untyped(self._declared) and not self.returns_tables()
 
     def is_untyped_stage(self, index: int, *, is_windowed: bool) -> bool:
         """Whether the job has sinks, and the function at `index` does not declare the types of all its columns."""
@@ -152,9 +163,11 @@ class JobTypes:
         self._has_sinks = True
         self._hinted = with_base64({name: field.type for name, field in (self.payload() or {}).items()}) or None
         for index in range(len(self._route)):
-            result = (self._columns_of(index) or FunctionColumns()).result
+            columns = self._columns_of(index) or FunctionColumns()
+            result = columns.result
             if stage_after(self._route, index) == len(self._route) and not branches_after(self._route, index):
                 self._declared = common_type(self._declared, result)
+                self._returns.add(columns.returns)
             elif not _is_tuple_with_bytes(result):  # a later stage may put text in their place; bytes keep their marks
                 self._hinted = _merge(self._hinted, result)
 
@@ -184,13 +197,33 @@ class JobTypes:
         return [name.decode() for name in sorted(found)]
 
     def warn_of_pairs(self, sink: str) -> None:
-        """Log the remedy, once for each sink, if the results that it puts into a single column are pairs."""
-        if self.has_pairs and sink not in self._warned_sinks:
-            self._warned_sinks.add(sink)
-            logging.getLogger("palm.client").warning(
-                "%s gets each (key, value) pair in a single column: for a column each, give the map-reduce's function "
-                "@palm.function(finish=...), with a function that returns a dataclass or a dict",
+        """Log the remedy, once for each sink, if the results that it puts into a single column are pairs or named
+        tuples.
+        """
+        if self.has_pairs:
+            self.warn_once(
                 sink,
+                "gets each (key, value) pair in a single column: for a column each, give the map-reduce's function "
+                "@palm.function(finish=...), with a function that returns a dataclass or a dict",
+            )
+        elif "named tuple" in self._returns:
+            self.warn_once(sink, "gets each NamedTuple in a single column: for a column each, return a dataclass")
+
+    def warn_once(self, sink: str, text: str) -> None:
+        """Log a sentence about a sink, unless there has been one."""
+        if sink not in self._warned_sinks:
+            self._warned_sinks.add(sink)
+            logging.getLogger("palm.client").warning("%s %s", sink, text)
+
+    def warn_of_rows_as_text(self) -> None:
+        """Log the remedy once if the first function takes text. Call this when the source has rows, which are JSON."""
+        if not self._has_warned_of_text and self.parameter() == "text":
+            self._has_warned_of_text = True
+            logging.getLogger("palm.client").warning(
+                "%s takes a str, so it receives each row as JSON text, with the names of its columns: to get the "
+                "values, give the parameter a dataclass as its hint, or use @palm.rpc with parameters that are named "
+                "like the columns",
+                self._route[0],
             )
 
     def encode_row(self, row: dict[str, Any]) -> bytes | Unreadable:

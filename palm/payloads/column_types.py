@@ -265,9 +265,16 @@ def _has_own_conversion(model: Any, name: str, info: Any, is_payload: bool) -> b
 
 
 class FunctionColumns(msgspec.Struct):
-    """The column types that a server reports for one function."""
+    """The column types that a server reports for one function.
+
+    Attributes:
+        takes: The kind of its parameter, if that matters to a source: `arrow` or `pandas` for a table, or `text`.
+        returns: The kind of its result, if that matters to a sink: `table`, `array` or `named tuple`.
+    """
 
     payload: dict[str, Field] = {}
     result: Any = None
     nested: dict[str, dict[str, Field]] = {}
     """The fields of each field of the payload that is a class. The sources of a `Merge` need them."""
+    takes: str = ""
+    returns: str = ""

@@ -13,6 +13,8 @@ from typing import Any, get_args, get_origin
 
 from palm.payloads.values import BadPayload, ValueCodec
 
+NPY_PREFIX = b"\x93NUMPY"
+
 
 def is_array(hint: Any) -> bool:
     """Whether the hint is `numpy.ndarray` or `numpy.typing.NDArray[...]`."""
@@ -54,7 +56,9 @@ def array_codec(hint: Any = None) -> ValueCodec:
             check_plain(array)
             array = numpy.asarray(array)
         if not isinstance(array, numpy.ndarray):
-            raise TypeError(f"expected an ndarray, got {type(array).__name__}")
+            is_scalar = isinstance(array, numpy.generic)
+            remedy = ": for one number for each message of a batch, use the hint list[float] and array.tolist()"
+            raise TypeError(f"expected an ndarray, got {type(array).__name__}{remedy * is_scalar}")
         if dtype is not None and not numpy.issubdtype(array.dtype, dtype):
             raise TypeError(f"the array's dtype is {array.dtype}")
         return array

@@ -7,15 +7,28 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import Any
+from typing import Any, Container
 
 from palm.payloads.arrow_size import check_expanded_size
 from palm.payloads.values import BadPayload, ValueCodec
+
+STREAM_PREFIX = b"\xff\xff\xff\xff"
+"""The first bytes of an Arrow IPC stream."""
+
+_PARQUET_ADVICE = (
+    "the payload is a Parquet file, and not an Arrow IPC stream: for a table parameter, start a new job over "
+    "Files(path) without format='whole', with a client and servers after 0.7.0"
+)
 
 
 def is_table(kind: Any) -> bool:
     """Whether the type is `pandas.DataFrame`, a subclass of it, or `pyarrow.Table`."""
     return _is_subclass(kind, "pandas", "DataFrame") or _is_subclass(kind, "pyarrow", "Table")
+
+
+def library_of(kind: Any) -> str:
+    """Return `arrow` or `pandas` for the type of a table."""
+    return "pandas" if _is_subclass(kind, "pandas", "DataFrame") else "arrow"
 
 
 def table_codec(kind: type) -> ValueCodec:
@@ -32,19 +45,11 @@ def table_codec(kind: type) -> ValueCodec:
     def encode(value: Any) -> bytes:
         if not is_table(type(value)):
             raise TypeError(f"expected a {kind.__name__}, got {type(value).__name__}")
-        table = value if isinstance(value, arrow.Table) else _to_table(arrow, value)
-        sink = arrow.BufferOutputStream()
-        with arrow.ipc.new_stream(sink, table.schema) as writer:
-            if table.num_rows:
-                writer.write_table(table)
-            else:  # the categories of an empty column are sent only with a batch
-                columns = [
-                    column.chunk(0) if column.num_chunks else column.combine_chunks() for column in table.columns
-                ]
-                writer.write_batch(arrow.record_batch(columns, schema=table.schema))
-        return bytes(sink.getvalue())
+        return encode_table(value if isinstance(value, arrow.Table) else _to_table(arrow, value))
 
     def decode(payload: bytes) -> Any:
+        if payload.startswith(b"PAR1"):
+            raise BadPayload(_PARQUET_ADVICE)
         try:
             check_expanded_size(arrow, payload)
             table = arrow.ipc.open_stream(payload, options=arrow.ipc.IpcReadOptions(use_threads=False)).read_all()
@@ -58,6 +63,25 @@ def table_codec(kind: type) -> ValueCodec:
     return ValueCodec(kind.__name__, decode, encode)
 
 
+def encode_table(table: Any) -> bytes:
+    """Encode a `pyarrow.Table`."""
+    arrow, pieces = import_module("pyarrow"), _Pieces()
+    with arrow.ipc.new_stream(pieces, table.schema) as writer:
+        if table.num_rows:
+            writer.write_table(table)
+        else:  # the categories of an empty column are sent only with a batch
+            columns = [column.chunk(0) if column.num_chunks else column.combine_chunks() for column in table.columns]
+            writer.write_batch(arrow.record_batch(columns, schema=table.schema))
+    return b"".join(pieces)
+
+
+class _Pieces(list[Any]):
+    """A file that keeps references to Arrow's buffers, so that their bytes are copied only once."""
+
+    closed = False
+    write = list.append
+
+
 def _is_subclass(kind: Any, module: str, name: str) -> bool:
     return isinstance(kind, type) and issubclass(kind, getattr(sys.modules.get(module), name, ()))
 
@@ -68,7 +92,8 @@ def _to_table(arrow: Any, frame: Any) -> Any:
     """
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
-        restored = _to_frame(table)
+        vectors = [index for index in range(len(frame.columns)) if _has_vectors(frame.iloc[:, index])]
+        restored = _to_frame(table, unconverted=vectors)
     except (arrow.ArrowException, OverflowError) as error:
         # Arrow's first argument quotes the value, and its second names the column.
         reason = error.args[1] if len(error.args) > 1 else type(error).__name__
@@ -78,17 +103,44 @@ def _to_table(arrow: Any, frame: Any) -> Any:
     if not restored.index.equals(frame.index):
         raise ValueError("Arrow would change the index: use reset_index()")
     for index, name in enumerate(frame.columns):
-        if not restored.iloc[:, index].equals(frame.iloc[:, index]):
+        before, after = frame.iloc[:, index], restored.iloc[:, index]
+        if not (index in vectors or after.equals(before) or _has_same_items(before, after)):
             raise ValueError(f"Arrow would change column {name!r}: give all of its values one type")
     return table
 
 
-def _to_frame(table: Any) -> Any:
+def _has_vectors(column: Any) -> bool:
+    """Whether the cells of a column are None or plain arrays of numbers with one type, which Arrow keeps."""
+    if column.dtype != object:
+        return False
+    cells = [cell for cell in column if cell is not None]
+    if set(map(type, cells)) != {sys.modules["numpy"].ndarray}:
+        return False
+    dtypes = {cell.dtype for cell in cells}
+    return len(dtypes) == 1 and dtypes.pop().kind in "biuf" and all(cell.ndim == 1 for cell in cells)
+
+
+def _has_same_items(before: Any, after: Any) -> bool:
+    """Whether two columns differ only in that one has arrays where the other has lists."""
+    numpy = sys.modules["numpy"]
+
+    def with_lists(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: with_lists(item) for name, item in value.items()}
+        if type(value) is numpy.ndarray and value.dtype.kind == "M":
+            return list(import_module("pandas").DatetimeIndex(value))
+        return list(map(with_lists, value)) if type(value) in (list, numpy.ndarray) else value
+
+    return bool(before.dtype == after.dtype == object and list(map(with_lists, before)) == list(after))
+
+
+def _to_frame(table: Any, unconverted: Container[int] = ()) -> Any:
+    """Convert a table. The columns at the indexes `unconverted` keep pyarrow's own types, which is faster."""
     frame = table.to_pandas(use_threads=False)
     columns = (table.schema.pandas_metadata or {}).get("columns", [])[: len(frame.columns)]
     for index, column in enumerate(columns):
         # By default, lists become arrays, and integers mixed with None become floats.
-        if column["numpy_type"] == "object":
+        if column["numpy_type"] == "object" and index not in unconverted:
             values = import_module("pandas").Series(table.column(index).to_pylist(), frame.index, dtype=object)
             frame.isetitem(index, values)
     return frame

@@ -244,24 +244,46 @@ def completed(known: ArrowType, found: ArrowType) -> ArrowType:
     if pyarrow.types.is_null(known) or known == _ZONE_UNKNOWN and pyarrow.types.is_timestamp(found):
         return found
     if pyarrow.types.is_map(known) and pyarrow.types.is_map(found):
-        return pyarrow.map_(known.key_type, completed(known.item_type, found.item_type))
-    if pyarrow.types.is_list(known) and pyarrow.types.is_list(found):
-        return pyarrow.list_(completed(known.value_type, found.value_type))
+        return _with_members(known, lambda member: completed(member.type, found.item_type))
+    if _is_list(known) and _is_list(found):
+        return _with_members(known, lambda member: completed(member.type, found.value_type))
     if pyarrow.types.is_struct(known) and pyarrow.types.is_struct(found):
         others = {field.name: field.type for field in found}
-        return pyarrow.struct({one.name: completed(one.type, others.get(one.name, one.type)) for one in known})
+        return _with_members(known, lambda member: completed(member.type, others.get(member.name, member.type)))
     return known
 
 
 def written_type(arrow_type: ArrowType) -> ArrowType:
     """Return the type to write, in which the timestamps that have had no value so far have no zone."""
-    if pyarrow.types.is_map(arrow_type):
-        return pyarrow.map_(arrow_type.key_type, written_type(arrow_type.item_type))
-    if pyarrow.types.is_list(arrow_type):
-        return pyarrow.list_(written_type(arrow_type.value_type))
+    if arrow_type == _ZONE_UNKNOWN:
+        return pyarrow.timestamp("us")
+    return _with_members(arrow_type, lambda member: written_type(member.type))
+
+
+def with_milliseconds(arrow_type: ArrowType) -> ArrowType:
+    """Replace timestamps in seconds, as Parquet would. In a stored schema, that unit means an unknown zone."""
+    if arrow_type == _ZONE_UNKNOWN:
+        return pyarrow.timestamp("ms")
+    return _with_members(arrow_type, lambda member: with_milliseconds(member.type))
+
+
+def _is_list(arrow_type: ArrowType) -> bool:
+    return isinstance(arrow_type, pyarrow.ListType | pyarrow.LargeListType | pyarrow.FixedSizeListType)
+
+
+def _with_members(arrow_type: ArrowType, type_for: Callable[[ArrowField], ArrowType]) -> ArrowType:
+    """Return a type with new types for the fields of a struct, the items of a list or the values of a map."""
     if pyarrow.types.is_struct(arrow_type):
-        return pyarrow.struct({one.name: written_type(one.type) for one in arrow_type})
-    return pyarrow.timestamp("us") if arrow_type == _ZONE_UNKNOWN else arrow_type
+        return pyarrow.struct([member.with_type(type_for(member)) for member in arrow_type])
+    if pyarrow.types.is_map(arrow_type):
+        item = arrow_type.item_field
+        return pyarrow.map_(arrow_type.key_field, item.with_type(type_for(item)), arrow_type.keys_sorted)
+    if not _is_list(arrow_type):
+        return arrow_type
+    item = arrow_type.value_field.with_type(type_for(arrow_type.value_field))
+    if pyarrow.types.is_large_list(arrow_type):
+        return pyarrow.large_list(item)
+    return pyarrow.list_(item, getattr(arrow_type, "list_size", -1))
 
 
 def _converter(arrow_type: ArrowType) -> Callable[[Any], Any]:

@@ -6,8 +6,6 @@ changes to the data that was already read. The size of a position does not depen
 
 from __future__ import annotations
 
-import csv
-import io
 import zlib
 from contextlib import ExitStack
 from itertools import islice
@@ -15,6 +13,8 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from palm.connectors.files import chunks, parquet_checksum
+from palm.connectors.files.chunks import as_chunk as as_chunk
 from palm.connectors.files.locations import FileInfo, Location, error_text
 from palm.connectors.files.parquet import ParquetRows
 from palm.connectors.files.partitions import Partitions, add_columns
@@ -24,9 +24,10 @@ from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.row_values import as_text
+from palm.named_jobs.source_records import records_of
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
+from palm.payloads.table_codec import encode_table
 from palm.wire.source_record import Record
 
 BATCH_RECORDS = 4096
@@ -35,7 +36,7 @@ BATCH_FILES = 32
 should not wait long for its first batch.
 """
 BATCH_BYTES = 4 << 20
-"""A batch or chunk of records ends as soon as its total size reaches this limit."""
+"""A batch of records ends as soon as its total size reaches this limit."""
 
 _NO_MORE_FILES = "last"
 
@@ -130,12 +131,12 @@ class FileSource:
             is_whole = self._format == "whole"
             if payloads and is_whole != bool(ids):
                 break
-            if self._options.chunk and not is_whole:
-                records, _ = self._read_records(self._options.chunk, BATCH_BYTES)
-                chunk = as_chunk(records, self._reader, self._format, self._constants)
-                return RecordBatch(
-                    chunk, self._position(), records=dict(islice(self._origins(0), 1)) if chunk else None
-                )
+            if chunk_rows := chunks.chunk_rows(self._options, self._format, self._types):
+                if payloads:
+                    break
+                return self._next_chunk(chunk_rows)
+            if self._format in chunks.ROW_FORMATS:
+                self._types.warn_of_rows_as_text()
             records, size = (
                 self._read_records(2, 1 << 62)
                 if is_whole
@@ -150,6 +151,38 @@ class FileSource:
         else:
             return RecordBatch(payloads, self._position(), ids or None, origins)
         return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
+
+    def _next_chunk(self, chunk_rows: int) -> Batch:
+        """Read one message with several records, and one for each record among them that is unreadable."""
+        file, reader, constants = self._current.file, self._reader, self._constants
+        as_table = chunks.sends_tables(self._format, self._types)
+        if isinstance(reader, ParquetRows):
+            first_row = self._current.records + 1
+            if (table := self._read_parquet_chunk(reader, chunk_rows)) is None:
+                return RecordBatch([], self._position())
+            origins = {0: Record(file=encodable(file), line=first_row)}
+            if not as_table:
+                return RecordBatch([chunks.parquet_file_of(table, constants)], self._position(), records=origins)
+            chunk = chunks.chunk_of_parquet(table, file, first_row, constants, self._types)
+        else:
+            records, _ = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
+            origins = dict(islice(self._origins(0), 1))
+            if not (as_table and records):
+                messages = chunks.as_chunk(records, reader, self._format, constants)
+                return RecordBatch(messages, self._position(), records=origins)
+            lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
+            chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
+        tables = [] if chunk.table is None else [encode_table(chunk.table)]
+        return RecordBatch([*tables, *chunk.failures], self._position(), chunk.ids, origins)
+
+    def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
+        current = self._current
+        table = reader.read_chunk(chunk_rows, chunks.CHUNK_BYTES, stop_row)
+        if table is not None:
+            current.checksum = parquet_checksum.continued(current.checksum, current.records, table)
+            current.records += len(table)
+        current.is_at_end = table is None or current.records == reader.row_count
+        return table
 
     def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
         """Return up to `count` records of the current file, and their size."""
@@ -295,24 +328,6 @@ class FileSource:
         self._open_next()
         self._skip_to(saved)
         return is_same
-
-
-def as_chunk(
-    records: list[bytes | Unreadable], reader: Reader | None, format: Format, constants: Mapping[str, Any]
-) -> list[bytes | Unreadable]:
-    """Return the records that were read last as one small file, followed by those that are unreadable."""
-    failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
-    if len(failures) == len(records):
-        return failures
-    if isinstance(reader, ParquetRows):
-        return [reader.last_rows(len(records), constants)]
-    readable = [record for record in records if isinstance(record, bytes)]
-    if format != "csv":
-        return [b"\n".join([*readable, b""]), *failures]
-    rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
-    names = list({name: None for row in rows for name in row})
-    csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
-    return [text.getvalue().encode(), *failures]
 
 
 def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import math
 import re
 from decimal import Decimal
@@ -21,6 +20,8 @@ from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, 
 from palm.payloads.declared import StringForm
 
 _BATCH_ROWS = 1024
+_MAX_CHUNK_BATCH_ROWS = 16_384
+"""The most rows that are read at once for chunks. A file's sizes do not show how far repeated values will expand."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -56,6 +57,7 @@ class ParquetRows:
         self._columns = _Columns(self._file.schema_arrow, job_types.payload)
         self.types = self._columns.types
         self._records = self._encode_rows()
+        self._chunks: Any = None
 
     def read(self, count: int, size_bytes: int) -> Block:
         records = {}
@@ -66,11 +68,32 @@ class ParquetRows:
                 break
         return Block.of(records)
 
+    def read_chunk(self, chunk_rows: int, size_bytes: int, stop_row: int | None = None) -> Any:
+        """Return the next rows as an Arrow table, or None at the end of the file. The table ends at the next multiple
+        of `chunk_rows`, or earlier at `size_bytes` or `stop_row`. `read` must not be called afterwards.
+        """
+        from palm.connectors.files.parquet_chunks import ParquetChunks  # imports pyarrow
+
+        if self._chunks is None:
+            self._chunks = ParquetChunks(self._batches(self._batch_rows(chunk_rows, size_bytes)))
+        count = chunk_rows - self._next_row % chunk_rows
+        if stop_row is not None:
+            count = min(count, stop_row - self._next_row)
+        table = self._chunks.take(count, size_bytes)
+        self._next_row += 0 if table is None else len(table)
+        return table
+
+    def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
+        groups = map(self._file.metadata.row_group, range(self._file.num_row_groups))
+        row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
+        wanted = min(max(chunk_rows, _BATCH_ROWS), _MAX_CHUNK_BATCH_ROWS)
+        return min(wanted, size_bytes // (row_bytes + 1) + 1)
+
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
     def _encode_rows(self) -> Iterator[bytes | Unreadable]:
-        for batch in self._batches():
+        for batch in self._batches(_BATCH_ROWS):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
@@ -91,25 +114,20 @@ class ParquetRows:
                     record = Unreadable(f"{self._name}, row {self._next_row}: {record.reason}", record.raw)
                 yield record
 
-    def last_rows(self, count: int, constants: Mapping[str, Any]) -> bytes:
-        """Return the rows that were read last as a Parquet file with the same schema, and a column per constant."""
-        arrow, file = import_pyarrow(), io.BytesIO()
-        table = arrow.Table.from_batches(self._recent)
-        table = table.slice(len(table) - (self._recent_end - self._next_row) - count, count)
+    def last_rows(self, count: int) -> Any:
+        """Return the rows that `read` has returned last, as an Arrow table."""
+        table = import_pyarrow().Table.from_batches(self._recent)
         del self._recent[:-1]
-        for name in [name for name in constants if name not in table.column_names]:
-            table = table.append_column(name, arrow.array([constants[name]] * count))
-        arrow.parquet.write_table(table, file)
-        return file.getvalue()
+        return table.slice(len(table) - (self._recent_end - self._next_row) - count, count)
 
-    def _batches(self) -> Iterator[Any]:
-        start = 0
+    def _batches(self, batch_rows: int) -> Iterator[Any]:
+        start, first_row = 0, self._next_row
         for group in range(self._file.num_row_groups):
-            if start + (rows := self._file.metadata.row_group(group).num_rows) <= self._next_row:
+            if start + (rows := self._file.metadata.row_group(group).num_rows) <= first_row:
                 start += rows
                 continue
-            for batch in self._file.iter_batches(_BATCH_ROWS, row_groups=[group], use_threads=False):
-                yield batch.slice(min(max(self._next_row - start, 0), len(batch)))
+            for batch in self._file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
+                yield batch.slice(min(max(first_row - start, 0), len(batch)))
                 start += len(batch)
 
     def tell(self) -> Any:
@@ -213,6 +231,21 @@ def _unconvertible_column(row: Any, encode: Callable[[dict[str, Any]], object]) 
         except (*_CONVERSION_ERRORS, AttributeError) as error:
             return f"the value in column {name!r} cannot be converted to JSON: {error}"
     return "the row cannot be converted to JSON"
+
+
+def json_rows(batch: Any, *, spell_out_floats: bool) -> Rows:
+    """Convert an Arrow batch to rows for a JSON encoder. Raises ValueError if a value has no such form."""
+    for index, field in enumerate(batch.schema):
+        if str(field.type) == "time64[ns]":  # Python would drop the nanoseconds
+            batch = batch.set_column(index, field.name, batch.column(index).cast("string"))
+        elif "time64[ns]" in str(field.type):
+            raise ValueError(f"the times in the column {field.name!r} would lose their nanoseconds")
+    rows: Rows = list(map(_Columns(batch.schema, dict).with_objects, batch.to_pylist()))
+    floats = [field.name for field in batch.schema if re.search("float|double", str(field.type))]
+    for row in rows if spell_out_floats else ():
+        for name in floats:
+            row[name] = _spell_out_floats(row[name])
+    return rows
 
 
 def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:

@@ -7,7 +7,7 @@ import logging
 import re
 import zlib
 from itertools import chain
-from typing import Any, BinaryIO, Container, Iterable, NamedTuple
+from typing import Any, BinaryIO, Container, Iterable, Iterator, NamedTuple
 
 import pyarrow.parquet
 
@@ -17,13 +17,15 @@ from palm.connectors.files.csv_writer import Rows
 from palm.connectors.files.line_batches import batches_of_lines, typed_batches
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import read_parquet
+from palm.connectors.files.parquet_encodings import encoding_options
+from palm.connectors.files.table_schema import Schema as Schema
+from palm.connectors.files.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE, JobTypes
 from palm.named_jobs.streams.tables import StateTable
 from palm.payloads.column_types import ColumnType
 
-Schema = Any
 Batches = Iterable[tuple[Rows, ColumnType]]
 """Batches of JSON rows, each with its column types."""
 
@@ -53,16 +55,24 @@ def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
 
 
 def write_tables(file: BinaryIO, schema: Schema, tables: Iterable[Any]) -> None:
-    with pyarrow.parquet.ParquetWriter(file, schema) as writer:
-        group, size = [], 0
-        for table in tables:
-            group.append(table)
-            size += table.nbytes
-            if size >= _ROW_GROUP_BYTES or sum(map(len, group)) >= _ROW_GROUP_ROWS:
-                writer.write_table(pyarrow.concat_tables(group))
-                group, size = [], 0
-        if group:
-            writer.write_table(pyarrow.concat_tables(group))
+    groups = _row_groups(tables)
+    group = next(groups, None)
+    with pyarrow.parquet.ParquetWriter(file, schema, **encoding_options(group)) as writer:
+        while group is not None:
+            writer.write_table(group)
+            group = next(groups, None)
+
+
+def _row_groups(tables: Iterable[Any]) -> Iterator[Any]:
+    group, rows, size_bytes = [], 0, 0
+    for table in tables:
+        group.append(table)
+        rows, size_bytes = rows + len(table), size_bytes + table.nbytes
+        if size_bytes >= _ROW_GROUP_BYTES or rows >= _ROW_GROUP_ROWS:
+            yield pyarrow.concat_tables(group)
+            group, rows, size_bytes = [], 0, 0
+    if group:
+        yield pyarrow.concat_tables(group)
 
 
 class WrittenFiles(NamedTuple):
@@ -104,44 +114,62 @@ class FolderSchema:
         """Return the next file, given its JSON Lines. Raises ResultRejected if the schema cannot hold a value
         unchanged.
         """
-        stored = self._load()
+        stored = self.load()
         # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
         earlier = files.read_all() if stored is None else ()
         schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
-        write_tables(content := io.BytesIO(), _written_schema(schema), tables)
+        write_tables(content := io.BytesIO(), written_schema(schema), tables)
         self._change(stored, schema, files)
         return content.getvalue()
 
-    def adopt(self, serialized: bytes, files: WrittenFiles) -> bool:
+    def fit(self, tables: list[Any], files: WrittenFiles | None) -> list[Any]:
+        """Extend the schema to hold tables, and return them as they are to be written. `files` is None for the parts
+        of a single file. Raises ResultRejected if the schema cannot hold a value unchanged.
+        """
+        stored = self.load()
+        schema, tables = fit_tables(stored, tables)
+        self._change(stored, schema, files)
+        return tables
+
+    def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
         """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
-        stored, own = self._load(), load_schema(serialized)
-        schema = own if stored is None else _extended(stored, own)
-        written = _written_schema(schema)
-        if any(field not in written for field in _written_schema(own) if not pyarrow.types.is_null(field.type)):
-            return False
+        stored, own = self.load(), load_schema(serialized)
+        schema = own if stored is None else extended(stored, own)
+        written = written_schema(schema)
+        for field in written_schema(own):
+            known = written.field(field.name)
+            if not (pyarrow.types.is_null(field.type) or field.type == known.type):
+                return False
+        schema = allowing_nulls_of(schema, own)
         self._change(stored, schema, files)
         return True
 
-    def _change(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
-        written = _written_schema(schema)
+    def _change(self, stored: Schema | None, schema: Schema, files: WrittenFiles | None) -> None:
+        if files is not None and (stored is None or schema != stored):
+            self._reconcile(stored, schema, files)
+        if stored is None or schema != stored:
+            with self._job.journal.transaction() as tx:
+                self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
+
+    def _reconcile(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
+        """Rewrite the earlier files for a new schema, or warn that they differ from it."""
+        written = written_schema(schema)
+        earlier = {field.name: field.type for field in written_schema(stored or [])}
         if stored is None or _has_gained_zone(stored, schema):
             files.rewrite_all(written)
-        elif changed := [field.name for field in written if field not in _written_schema(stored)]:
+        elif changed := [field.name for field in written if earlier.get(field.name) != field.type]:
             logging.getLogger("palm.client").warning(
                 "the earlier files of %s lack the column %s or its type: read the folder with an option that merges "
                 "schemas, such as DuckDB's union_by_name, or declare the column in the function's return hint",
                 self._url,
                 " and ".join(map(repr, changed)),
             )
-        if stored is None or schema != stored:
-            with self._job.journal.transaction() as tx:
-                self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
 
     def load_serialized(self) -> bytes | None:
         with self._job.journal.transaction(read_only=True) as tx:
             return self._states.load(tx, [self._key]).get(self._key)
 
-    def _load(self) -> Schema | None:
+    def load(self) -> Schema | None:
         return load_schema(stored) if (stored := self.load_serialized()) else None
 
 
@@ -163,14 +191,14 @@ def folder_tables(
             return stored, tables
     schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
     if stored is not None:
-        schema = _extended(stored, schema)
-    written = _written_schema(schema)
+        schema = extended(stored, schema)
+    written = written_schema(schema)
     return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
 
 
 def _is_settled(schema: Schema, hints: JobTypes | None) -> bool:
     """Whether no timestamp can still gain a zone, and the function's hints have nothing that the schema lacks."""
-    return bool(schema == _written_schema(schema) == _extended(schema, _schema_with_hints([], hints)))
+    return bool(schema == written_schema(schema) == extended(schema, _schema_with_hints([], hints)))
 
 
 def _schema_with_hints(batches: Batches, hints: JobTypes | None) -> Schema:
@@ -182,23 +210,7 @@ def _schema_with_hints(batches: Batches, hints: JobTypes | None) -> Schema:
     schema = choose_schema(typed, is_final=False)
     if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object
         return schema
-    return _extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
-
-
-def _extended(schema: Schema, other: Schema) -> Schema:
-    """Return `schema` with the columns that only `other` has, and with its types for what has been empty so far."""
-    for field in other:
-        if (index := schema.get_field_index(field.name)) < 0:
-            schema = schema.append(field)
-        elif pyarrow.types.is_null(known := schema[index].type):
-            schema = schema.set(index, field)
-        else:
-            schema = schema.set(index, schema[index].with_type(completed(known, field.type)))
-    return schema
-
-
-def _written_schema(schema: Schema) -> Schema:
-    return pyarrow.schema(field.with_type(written_type(field.type)) for field in schema)
+    return extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
 
 
 def _has_gained_zone(before: Schema, after: Schema) -> bool:

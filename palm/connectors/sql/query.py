@@ -124,6 +124,7 @@ class Query(Connector):
             if not self._columns:
                 self._columns = self._find_columns()
                 self._types.add_source(self._columns)
+                self._types.warn_of_rows_as_text()
             with self._transaction() as tx:
                 if position is None:
                     self._check_key(tx)

@@ -33,6 +33,7 @@ from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed
 from palm.named_jobs.shared_state import CommitsLost
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
+from palm.payloads.table_codec import STREAM_PREFIX
 from palm.ports.journal import Dialect, Journal, Row, Transaction
 
 ID_COLUMN = "palm_id"
@@ -91,6 +92,12 @@ class _Statement(NamedTuple):
             if number := re.search(r"portal parameter \$(\d+)", str(error)):
                 error.args = (f"{error}, which is column {self.columns[int(number[1]) - 1]!r}",)
             raise
+
+
+_TABLE_ADVICE = (
+    "stores each table that the function returns as one value, in Arrow's format: for its rows, yield from "
+    "table.to_pylist() with the hint Iterator[dict], or write to Files"
+)
 
 
 class Table(Connector):
@@ -227,6 +234,8 @@ class Table(Connector):
         raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
         types = _types_by_column(output.types, columns)
         if self._job.types is not None and rows and len(rows[0]) == 1:
+            if any(payload.startswith(STREAM_PREFIX) for payload in output.payloads):
+                self._job.types.warn_once(self.describe(), _TABLE_ADVICE)
             self._job.types.warn_of_pairs(self.describe())
         columns = self._widen(tx, columns, rows, types)
         if ID_COLUMN in columns:

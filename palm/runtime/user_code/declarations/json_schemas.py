@@ -13,7 +13,9 @@ from palm.core.kinds import Traits
 from palm.payloads.codecs import form_of, is_json, remove_from_union, unwrap_hint
 from palm.payloads.column_types import common_type, field_of_hint, fields_of_hint, kind_of, type_of_hint
 from palm.payloads.declared import StringForm
+from palm.payloads.numpy_codec import is_array
 from palm.payloads.pydantic.codec import wants_pydantic
+from palm.payloads.table_codec import is_table, library_of
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import Hint, Signature
 from palm.runtime.user_code.declarations.type_hints import hints_of, parameters_of
@@ -65,10 +67,33 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         key = key if key in _KEY_TYPES else None
         result_type = {"key": key, "start": "double", "end": "double", "value": result_type}
     columns: Json = {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
+    columns |= {
+        key: kind for key, kind in (("takes", _parameter_kind(payload)), ("returns", _result_kind(result))) if kind
+    }
     if names := [name for name, field in fields.items() if isinstance(field.type, dict)]:
         hints = parameters_of(signature.receiver, name).hints if is_rpc else _field_hints(payload.type)
         columns["nested"] = {one: fields_of_hint(hints[one]) for one in names if one in hints}
     return columns
+
+
+def _parameter_kind(payload: Hint) -> str:
+    hint = unwrap_hint(remove_from_union(payload.type, types.NoneType))
+    if payload.codec_name is not None:  # whoever chooses a codec knows what arrives
+        return ""
+    if is_table(hint):
+        return library_of(hint)
+    return "text" if hint is str else ""
+
+
+def _result_kind(result: Hint) -> str:
+    hint = unwrap_hint(remove_from_union(result.type, types.NoneType))
+    if isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields") and is_json(*result):
+        return "named tuple"
+    if result.codec_name is not None:
+        return ""
+    if is_table(hint):
+        return "table"
+    return "array" if is_array(hint) else ""
 
 
 def _field_hints(hint: Any) -> dict[str, Any]:

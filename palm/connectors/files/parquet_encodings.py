@@ -1,0 +1,55 @@
+"""Chooses which columns of a Parquet file get a dictionary and statistics.
+
+By default, pyarrow hashes every number for a dictionary, and gives up only after a megabyte of different ones. For
+embeddings, that takes longer than the rest of the writing.
+
+Import this module only after `import_pyarrow` has succeeded.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Iterator
+
+import pyarrow.compute
+from pyarrow import types
+
+_SAMPLE_VALUES = 4096
+
+
+def encoding_options(first_rows: Any) -> dict[str, Any]:
+    """Return the arguments of `ParquetWriter` for a file that begins with this table, which may be None."""
+    if first_rows is None or len(first_rows) == 0:
+        return {}
+    columns = zip(first_rows.column_names, first_rows.columns, strict=True)
+    leaves = [leaf for name, column in columns for leaf in _leaves(name, column.slice(0, _SAMPLE_VALUES), False)]
+    return {
+        "use_dictionary": [path for path, values, _ in leaves if _may_repeat(values)],
+        # No reader skips row groups by the items of a list.
+        "write_statistics": [path for path, _, is_item in leaves if not is_item],
+    }
+
+
+def _leaves(path: str, values: Any, is_item: bool) -> Iterator[tuple[str, Any, bool]]:
+    """Yield the path of each of Parquet's columns, a sample of its values, and whether they are in a list."""
+    if isinstance(values.type, pyarrow.BaseExtensionType):
+        storage = pyarrow.chunked_array([piece.storage for piece in values.chunks], values.type.storage_type)
+        yield from _leaves(path, storage, is_item)
+    elif types.is_struct(values.type):
+        for field, member in zip(values.type, values.flatten(), strict=True):
+            yield from _leaves(f"{path}.{field.name}", member, is_item)
+    elif types.is_map(values.type):
+        for field, name in ((values.type.key_field, "key"), (values.type.item_field, "value")):
+            yield from _leaves(f"{path}.key_value.{name}", pyarrow.chunked_array([], field.type), True)
+    elif types.is_nested(values.type):
+        items = pyarrow.compute.list_flatten(values).slice(0, _SAMPLE_VALUES)
+        yield from _leaves(f"{path}.list.element", items, True)
+    else:
+        yield path, values, is_item
+
+
+def _may_repeat(values: Any) -> bool:
+    """Whether a dictionary may make the file smaller. Texts are long, so it pays even if few of them repeat."""
+    if types.is_float16(values.type):
+        return False
+    is_number = types.is_integer(values.type) or types.is_floating(values.type) or types.is_timestamp(values.type)
+    return not is_number or 2 * pyarrow.compute.count_distinct(values).as_py() <= len(values)
