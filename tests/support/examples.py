@@ -3,14 +3,34 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from math import ceil
+from typing import TypeVar
 
 import pytest
+
+T = TypeVar("T")
 
 ALL = "PALM_ALL_EXAMPLES" in os.environ
 
 first_seed = 0
 """The value of `--hypothesis-seed`, with which `nox -s seeds` gives new seeds to tests without Hypothesis too."""
+
+are_few = False
+"""True while a model runs in the short selection. It need not reach its rare states then."""
+
+MIN_FEW = 2
+"""The first example of Hypothesis is its simplest, which alone would test little."""
+
+
+def few(examples: int) -> int:
+    """Return how many of a model's examples the short selection runs."""
+    return min(examples, max(MIN_FEW, ceil(examples / 10)))
+
+
+def thinned(examples: Sequence[T]) -> Sequence[T]:
+    """Return the examples of a model that has its own loop, or the first few of them in the short selection."""
+    return examples[: few(len(examples))] if are_few else examples
 
 
 def scaled(examples: int) -> int:
