@@ -38,8 +38,12 @@ class Excuses(NamedTuple):
 
     stall_s: float
     """The longest time for which no function runs although a message is open."""
+    # Limit in docs/guarantees.md: "It sends the message again, so a function can run twice for one message. That can
+    # also happen if a leader changes, an instance loses its etcd lease, or the network loses or duplicates a message."
     may_repeat: bool = True
     """Whether a function may run for one payload on several instances."""
+    # Limit in docs/guarantees.md: "It fails with `FateUnknown` when its instance dies, or within a minute if the
+    # message or its answer is lost. It can also fail that way if its instance loses its etcd lease or its leadership."
     may_lose: bool = True
     """Whether an at-most-once message may end with an unknown fate."""
 
@@ -62,7 +66,7 @@ FAULTS = {
 }
 SMALL_LIMIT = 4
 """A limit on an instance's unfinished messages that the jobs exceed."""
-LOST_S = 90
+LOST_S = 60
 """How long a client may wait for an at-most-once message that is lost."""
 TRANSIT_NS = 50 * MS
 """The time that a message may spend in the network. Its deadline does not count that."""
@@ -201,7 +205,9 @@ class Example:
         generated = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
         self.fault = fault or generated
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
-        if self.excuses.may_lose:  # a fault would make parts time out
+        # Limit in docs/guarantees.md: "A part of a scattered message that fails in this way, or misses its
+        # `part_deadline` in a fault, is a failed part like any other."
+        if self.excuses.may_lose:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         self.limit = rng.choice([SMALL_LIMIT, 1_000, 1_000])
         self.calls_until_fault = rng.choice([1, 2, 4, 8])
@@ -212,6 +218,8 @@ class Example:
         self.stalled_ns, self.busy_until, self.crashes = 0, 0, 0
         self.names = list(dict.fromkeys(stage.server for stage in self.script.stages()))
         self.reduces = "reduce" in self.names
+        # Limit in docs/guarantees.md: "A part of a scattered message that fails in this way, or misses its
+        # `part_deadline` in a fault, is a failed part like any other."
         may_lose_part = self.excuses.may_lose and "scatter" in self.names and self.script.policy.partial != "fail"
         self.allows_at_most_once = not (self.reduces or may_lose_part)
         self.servers: list[ScriptedServer] = []
@@ -230,7 +238,9 @@ class Example:
         rng, world = self.rng, self.world
         self.busy_until = world.now
         if self.fault == "poison":
-            # A server that joins or reduces messages does not isolate suspects, nor do those after it.
+            # Limit in docs/guarantees.md: "The exceptions are crashes of a reduction, of a sink that joins or orders
+            # messages, or of a stage after such a sink: another client's message that was there in all three crashes
+            # can become a dead letter too."
             stages = takewhile(lambda stage: stage.server not in ("zip", "order", "reduce"), self.script.route)
             stages = [stage for stage in stages if stage.server != "scatter"]
             self.script.poison = (rng.choice(stages).function, b"A1") if stages else None
@@ -348,18 +358,25 @@ class Example:
         assert not message.is_never_started, "started although its error was definite"
         if call.tries:
             reach("a function is retried")
-            is_handed_over = self.fault in ("drain", "resign", "lapse")  # a sender that stops does not wait
+            # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the
+            # count of tries can start again, and a cancellation can be lost."
+            is_handed_over = self.fault in ("drain", "resign", "lapse")
             backoff_ns = 0 if is_handed_over else BACKOFF_NS
             assert any(one.tries == call.tries - 1 and one.ends_at + backoff_ns <= call.started_at for one in earlier)
         repeated = [one for one in earlier if one.tries == call.tries]
         assert len(repeated) < 12, "a function runs again and again"
         is_retried = self.script.action(call.stage, call.payload) in ("recover", "keep raising")
-        if repeated and not (is_retried and self.fault != "none"):  # a fault may lose the count of tries
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
+        # of tries can start again, and a cancellation can be lost."
+        may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "unable"))
+        if repeated and not may_lose_count:
             reach("a function runs again after a fault")
-            may_repeat = self.excuses.may_repeat or self.has_lost_results
+            may_repeat = self.excuses.may_repeat or self.may_repeat_after_drain
             assert may_repeat and not spec.at_most_once, "a function ran twice"
-        # An instance relays a cancellation once, and may miss a rejected message that passes through it again.
-        may_miss = self.limit == SMALL_LIMIT and self.is_visited_twice
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
+        # of tries can start again, and a cancellation can be lost. A cancellation can also miss a message that a full
+        # instance has rejected, or that is waiting for its turn in an ordered sink."
+        may_miss = (self.limit == SMALL_LIMIT and self.is_visited_twice) or call.stage.server == "order"
         if self.fault == "none" and not may_miss and message.status == Status.CANCELLED:
             assert call.started_at <= message.ended_at + NOTICE_NS, "started after it was cancelled"
 
@@ -368,10 +385,16 @@ class Example:
         return len(self.names) < len(list(self.script.stages()))
 
     @property
-    def has_lost_results(self) -> bool:
-        """Whether the client may have had to resend a message, whose result only a drained instance had."""
-        may_resend = self.limit == SMALL_LIMIT or self.is_visited_twice or "dawdle" in self.script.actions
-        return may_resend and self.fault == "drain"
+    def may_lose_after_drain(self) -> bool:
+        """Whether a stage may have rejected a message whose earlier result only a drained instance had."""
+        # Limit in docs/guarantees.md: "If the route visits one server twice or an instance is full, a function that has
+        # finished can therefore run again, and an at-most-once message can fail with `FateUnknown`."
+        return self.fault == "drain" and (self.limit == SMALL_LIMIT or self.is_visited_twice)
+
+    @property
+    def may_repeat_after_drain(self) -> bool:
+        # Limit in docs/guarantees.md: "An ordinary message that takes more than 5 s can run again too."
+        return self.may_lose_after_drain or (self.fault == "drain" and "dawdle" in self.script.actions)
 
     def check_outcome(self, job: Job, message: Message, payload: Payload, status: int) -> None:
         now = self.world.now
@@ -386,7 +409,7 @@ class Example:
             is_shed = job.spec.endless and decode_overloaded(payload)
             assert message.expires and (is_shed or now >= message.expires - MS), "expired early"
         elif status == Status.UNKNOWN_FATE:
-            assert job.spec.at_most_once and (self.excuses.may_lose or self.has_lost_results)
+            assert job.spec.at_most_once and (self.excuses.may_lose or self.may_lose_after_drain)
         else:
             stages = self.script.route[: [*(stage.server for stage in self.script.route), "reduce"].index("reduce")]
             self.check_result(self.script.run(stages, [message.name]), payload, status, message)
@@ -396,14 +419,18 @@ class Example:
         if status == Status.DEAD_LETTERED:
             assert isinstance(payload, DeadLetterPayload) and payload.payload == message.name
             assert any(b"WORKER_LOST" in one.causes for one in failed), "an innocent message was dead-lettered"
+            # Limit in docs/internals/protocol.md: "The client counts a third crash only if the notice has arrived, or
+            # after eight crashes without one."
             assert MAX_DEATHS <= self.crashes <= MAX_DEATHS + 3
         elif failed:
             assert status == Status.FAILED
             failure = payload if isinstance(payload, Failure) else decode_failure(payload)
             assert {failure.reason.encode(), failure.text.rpartition(": ")[2].encode()} & failed[0].causes
             first_calls = [call for call in message.calls if call.header.stage == 0] if message else []
-            # The client cannot know about a repetition by a leader, or by the network.
-            if len(first_calls) > 1 and first_calls[0].stage.server in ("plain", "other") and self.fault != "double":
+            # Limit in docs/guarantees.md: "A `HandlerFailed` can be definite although the function ran more than once,
+            # if the leader of a parallel server retried or reassigned the message, or the network duplicated it."
+            may_be_unaware = self.script.route[0].server in ("parallel", "scatter") or self.fault == "double"
+            if len(first_calls) > 1 and not may_be_unaware:
                 reach("a message fails after several runs")
                 assert isinstance(payload, Repeated)
         else:
@@ -434,9 +461,13 @@ class Example:
         if self.reduces:
             return None if job.is_cancelled else self.check_reduction(job)
         assert (counts.delivered, state.usage.held_bytes) == (statuses[Status.OK] + statuses[Status.MANY], 0)
+        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
+        # of tries can start again, and a cancellation can be lost. A cancellation can also miss a message that a full
+        # instance has rejected, or that is waiting for its turn in an ordered sink."
         if self.fault == "none" and self.limit != SMALL_LIMIT:
             self.check_stop_requests(job)
-        if self.fault == "none":
+        # Limit in docs/api.md: "The replacement can still repeat messages, so the function must be idempotent."
+        if not (self.excuses.may_repeat or self.may_repeat_after_drain):
             ordered = [call for message in job.messages for call in message.calls if call.stage.server == "order"]
             assert ordered == sorted(ordered, key=lambda call: call.started_at), "out of order"
 
@@ -501,6 +532,7 @@ def test_messages_end_as_in_plain_python(seed: int) -> None:
     ("seed", "fault", "server"),
     [
         pytest.param(6556, "none", "parallel", id="a retry waits for a worker that another job has blocked"),
+        pytest.param(322, "none", "order", id="a cancelled message waits in an ordered sink"),
         pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),
         pytest.param(66, "poison", "arrival", id="a suspect waits behind poison at a sink"),
         pytest.param(96, "poison", "order", id="a suspect waits behind poison before an ordered sink"),

@@ -35,6 +35,7 @@ from tests.support.examples import scaled
 from tests.support.planted import planted
 from tests.support.rare_states import reach
 
+# Limit in docs/store.md: "If all replicas have been gone for 10 s, the store starts again empty."
 MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
 
@@ -110,6 +111,7 @@ class Stores(RuleBasedStateMachine):
     @rule(number=st.integers(0, 1))
     def give_up(self, number: int) -> None:
         """Time out a request. Its word may be in the value once or not at all."""
+        # Limit in docs/store.md: "A write that raises `WaitTimeout` or `StoreUnavailable` may still take effect."
         caller = self.callers[number]
         if caller.request is not None:
             caller.request = None
@@ -135,7 +137,9 @@ class Stores(RuleBasedStateMachine):
             reach("a request is answered after a change of primary")
         if reply.code == Code.REFUSED:
             reach("a write is refused")
-            if caller.term == self.term:  # otherwise the next primary may have applied it
+            # Limit in docs/api.md: "If the server's leader changed at the same moment, the new leader may still have
+            # applied the operation."
+            if caller.term == self.term:
                 self.refused.append(request.value)
                 for ends in self.world.wires:
                     if ends[0] == caller.peer:
@@ -277,6 +281,8 @@ class Stores(RuleBasedStateMachine):
     def crash(self, which: int, synced: bool, again: bool) -> None:
         """Crash an instance. Its pending write may or may not have reached the disk."""
         world = self.world
+        # Limit in docs/store.md: "A write is lost only if all of those replicas are lost, or in one rare case after
+        # etcd has lost its own data."
         if which >= len(world.alive) or self.is_needed(peer := list(world.alive)[which]):
             return
         process = world.processes.pop(peer)

@@ -165,6 +165,8 @@ class DjangoTasks(Fates):
         if isinstance(info.error, palm.HandlerFailed) and info.error.kind != "TimeoutError":
             assert info.finished_at > wish.at + 600, f"did not wait for its deploy: {info}"
         if isinstance(info.error, palm.FateUnknown) and not wish.crashes:
+            # Limit in docs/tasks.md: "An interrupted `at_most_once` stage fails with `FateUnknown` instead of running
+            # again."
             assert self.history._was_disturbed(None, wish.at, info.finished_at), f"failed for another's crash: {info}"
 
     def heal_and_check(self) -> None:

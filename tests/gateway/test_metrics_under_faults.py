@@ -177,6 +177,8 @@ def test_metrics_agree_with_the_ledgers(faults: list[Fault], seed: int) -> None:
     }
     assert all(counted[name] <= calls[name] for name in counted)
     kinds = {fault[1] for fault in faults}
+    # Limit in docs/monitoring.md: "Messages that an instance handles between the last poll and its exit are missing
+    # from the function metrics."
     if not kinds & {"crash", "drain"}:
         assert counted == {name: calls[name] for name in counted}
     ran_s = total(last, "palm_function_seconds_total", function="work")

@@ -72,6 +72,7 @@ class Collect:
         self.results: set[tuple[str, str]] = set()
 
     def write(self, output) -> None:
+        # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same ids."
         self.results.update((id, as_row(json.loads(payload))["part"]) for id, payload in output)
 
 
@@ -193,7 +194,9 @@ class Example:
         for sink in self.job.sinks:
             if not sink.endswith("table"):
                 assert sorted(self.read(sink)) == sorted(map(cells_of, rows)), f"the {sink} has each result once"
-            elif not (refused and sink == "other table"):  # which of them a refused part takes along is not specified
+            elif refused and sink == "other table":
+                check_table_with_refusals(self.read(sink), list(map(cells_of, rows)), refused)
+            else:
                 assert last_updates(self.read(sink)) == last_updates(map(cells_of, rows)), "the last update wins"
 
     def read(self, sink: str) -> list[tuple]:
@@ -212,6 +215,8 @@ class Example:
                 excuses = [FAULT_S[kind] for at_s, kind in job.faults if since_s - FAULT_S[kind] <= at_s <= times[-1]]
                 assert times[-1] - since_s <= COMMIT_WITHIN_S + sum(excuses), "work that has arrived is done"
         assert all(len(threads) <= 1 for threads in SEEN[0].generator_threads), "a generator stays on one thread"
+        # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
+        # had arrived but were not yet committed (about the last 25 ms of results)."
         if not job.faults:
             assert set(SEEN[0].calls.values()) <= {1}, "no function runs twice without a fault"
 
@@ -244,6 +249,23 @@ def last_updates(rows) -> list[tuple]:
         for row in rows:
             judge.execute("INSERT OR REPLACE INTO latest (name, value, part) VALUES (?, ?, ?)", row)
         return judge.execute("SELECT lower(name), value, part FROM latest ORDER BY 1").fetchall()
+
+
+def check_table_with_refusals(stored: list[tuple], rows: list[tuple], refused: set[str]) -> None:
+    """Each key has its last update from a message without a refused part, or a later one that was not refused."""
+    # Limit in docs/api.md: "A result that the table rejects fails only its own message."
+    failed_orders = {part.partition(".")[0] for part in refused}
+    stored_by_key = {name.lower(): (value, part) for name, value, part in stored}
+    allowed: dict[str, list[tuple | None]] = {}
+    for name, value, part in rows:
+        updates = allowed.setdefault(name.lower(), [None])
+        if part.partition(".")[0] not in failed_orders:
+            updates.clear()
+        if part not in refused:
+            updates.append((value, part))
+    assert stored_by_key.keys() <= allowed.keys()
+    for key, updates in allowed.items():
+        assert stored_by_key.get(key) in updates, "a refused part costs other messages nothing"
 
 
 def check_example(seed: int) -> None:

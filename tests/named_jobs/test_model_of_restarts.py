@@ -161,6 +161,8 @@ class Sink(palm.Connector):
         if self._is_rejected(output):
             raise ResultRejected("no")
         with self._job.supervisor.step("write"):
+            # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same
+            # ids."
             if output.id in self.outputs:
                 reach("an output is repeated")
             else:
@@ -189,6 +191,7 @@ class Sink(palm.Connector):
         if self.name == "journal":
             return self._job.supervisor.query(f"SELECT id, result FROM {self._job.name}")
         results = [result for output in self.outputs.values() for result in output]
+        # Limit in docs/guarantees.md: "Other sinks may receive some results again, in outputs with new ids."
         return list(set(results)) if self._job.supervisor.has_lost_commits else results
 
 
@@ -261,6 +264,8 @@ class Job:
             f"AND state = 'queued') FROM palm_jobs WHERE {THIS_JOB}",
             self.name,
         )
+        # Limit in docs/guarantees.md: "Inputs whose commit was lost are read again, so the source must still have
+        # them."
         if not self.supervisor.has_lost_commits:
             assert not unfinished and ended > max(message.sequence for message in self.deliveries[:position])
         self.acked = max(self.acked, position)  # a process that was frozen may come late
@@ -328,7 +333,9 @@ class Job:
         messages = (self.retry() if retries else []) + (self.feed() if feeds else [])
         self.is_complete |= finishes
         supervisor.faults = [generate_fault(self.rng) for _ in range(self.rng.choice([0, 1, 1, 2]))]
-        if self.round > 1 and self.has_failovers:  # one in the first round could lose the job itself
+        # Limit in docs/guarantees.md: "If the journal loses a whole named job, `run` raises `JobTakenOver`, and the
+        # next `run` starts from the beginning."
+        if self.round > 1 and self.has_failovers:
             supervisor.faults = [Fault("lose commits", "COMMIT", "before", self.rng.randint(1, 3))]
         if not supervisor.is_running:
             supervisor.start()
@@ -366,6 +373,8 @@ class Job:
         outcomes = list(map(self._fields_of, jobs.outcomes(self.name)))
         assert list(map(self._fields_of, jobs.failures(self.name))) == [one for one in expected if one[-1]]
         if self.prunes:
+            # Limit in docs/durable-jobs.md: "`keep=SECONDS` makes a running job delete successful outcomes after that
+            # time."
             expected = [one for one in expected if one[-1] or one in outcomes]
         assert outcomes == expected
 
@@ -379,6 +388,8 @@ class Job:
         for message, payload, *envelope in calls:
             assert payload == (message.payload if isinstance(message.payload, str) else message.sequence)
             assert envelope == [self.id_of(message), message.record, self.options["headers"], self.options["session"]]
+        # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
+        # had arrived but were not yet committed (about the last 25 ms of results)."
         if not self.supervisor.has_had_fault:
             sent = [message.sequence for message in messages if message.fate != "unreadable"]
             assert sorted(message.sequence for message, *_ in calls) == sorted(sent), "each function runs once"

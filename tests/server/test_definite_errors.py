@@ -108,7 +108,8 @@ def test_error_is_definite_if_the_call_was_never_sent(is_warm, route, fault, fau
         elif payload in traffic:
             reach("sent and lost")
         elif payload in held and fault in ("freeze", "cut"):
-            reach("connecting")  # the client cannot take the call back, and the connection may still open
+            # Limit in docs/guarantees.md: "A call that is queued on a connection that is still opening counts as sent."
+            reach("connecting")
         else:
             reach(f"unsent {type(error).__name__}")
             assert error.definite, repr(error)

@@ -74,13 +74,15 @@ def assert_linearizable(faults: list[Fault], seed: int, *, durable: bool) -> Non
         assert all(load.has_ended for load in loads), "the store must serve after the faults end"
         seen = [operation for load in loads for operation in load.all_operations()]
         assert sum(operation.returned is not None for operation in seen) >= 60
-        assert linearizable(seen).holds is not False, "the history is not linearizable"
+        assert linearizable(seen).holds, "the history is not linearizable, or the search gave up"
 
 
 @settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(harmless, max_size=6), st.integers(0, 2**32))
 def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None:
     """No instance crashes here, because that would lose its data."""
+    # Limit in docs/store.md: "A write is lost only if all of those replicas are lost, or in one rare case after etcd
+    # has lost its own data."
     assert_linearizable(faults, seed, durable=False)
 
 

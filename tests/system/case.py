@@ -6,7 +6,7 @@ The strategies that generate cases list simple choices first, so that a case shr
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, Iterator, Literal, NamedTuple
+from typing import Any, Iterable, Iterator, Literal, NamedTuple
 
 from hypothesis import strategies as st
 
@@ -64,14 +64,12 @@ def compose(route: list[Any], slots: Slots) -> Slots:
     return slots
 
 
-def compose_job(route: list[Any], payloads: list[bytes]) -> list[bytes]:
-    """Compute all results of a job, in order."""
-    *_, messages = job_by_stages(route, payloads)
+def results_of(messages: Iterable[Slots]) -> list[bytes]:
     return [slot for slots in messages for slot in slots if slot is not None]
 
 
-def job_by_stages(route: list[Any], payloads: list[bytes]) -> Iterator[list[Slots]]:
-    """Yield the job's messages as sent, and after each element of the route."""
+def job_by_stages(route: list[Any], payloads: Iterable[bytes | None]) -> Iterator[list[Slots]]:
+    """Yield the job's messages as sent, and after each element of the route. A payload of None has no results."""
     messages: list[Slots] = [[payload] for payload in payloads]
     yield messages
     for element in route:
@@ -153,15 +151,14 @@ class Case:
         stages = job_by_stages(self.route, self.payloads())
         return max(sum(len(slot) for slots in messages for slot in slots if slot) for messages in stages)
 
-    def folds(self) -> bool:
-        return any(isinstance(element, Stage) and element.folds for element in self.route)
-
     def is_graceful(self) -> bool:
         """Return whether every fault is a drain that lets the running functions end before the restart kills them."""
         return all(fault.kind in ("drain", "stop") and fault.for_s >= 2 for fault in self.faults)
 
     def may_dead_letter(self) -> bool:
         """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts as dead
+        # too, so three unrelated faults can make a dead letter of a harmless message."
         return sum(fault.kind not in ("drain", "stop", "noise") for fault in self.faults) >= MAX_DEATHS
 
 

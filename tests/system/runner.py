@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from itertools import combinations
 from typing import Callable, Iterable, Iterator
 
 from palm import DeadLettered, PalmError
 from palm.sim.network import Ends, Lose, Shuffle, Twice
 from palm.testing.simulate import Simulation, simulate
-from tests.system.case import Case, Fault, compose_job, text_of
+from tests.system.case import Case, Fault, job_by_stages, results_of, text_of
 from tests.system.kinds import KINDS, Transfers
 
 TIMEOUT_S = 600
@@ -69,13 +70,15 @@ def paced_payloads(case: Case) -> Iterator[bytes]:
 
 def check_results(case: Case, got: list[bytes | PalmError], ledger: tuple[int, ...]) -> None:
     failures = [result for result in got if isinstance(result, PalmError)]
-    dead = {failure.sequence for failure in failures if isinstance(failure, DeadLettered) and case.may_dead_letter()}
+    dead = [failure.sequence for failure in failures if isinstance(failure, DeadLettered) and case.may_dead_letter()]
     assert len(dead) == len(failures), f"failed: {failures}"
     assert ledger == (case.messages, case.messages - len(dead), 0, 0, len(dead), 0), f"the ledger is {ledger}"
-    if dead and case.folds():
-        return  # it is unknown which folds the dead-lettered messages are missing from
-    expected = compose_job(case.route, [one for number, one in enumerate(case.payloads()) if number not in dead])
+    payloads = [None if number in dead else payload for number, payload in enumerate(case.payloads())]
+    *_, messages = job_by_stages(case.route, payloads)
     results = [result for result in got if isinstance(result, bytes)]
+    # The dead letter of a reduction's result has no sequence number, so it may be any of the results.
+    candidates = [results_of(kept) for kept in combinations(messages, len(messages) - dead.count(None))]
+    expected = min(candidates, key=lambda candidate: (Counter(results) != Counter(candidate), results != candidate))
     lost, made = Counter(expected) - Counter(results), Counter(results) - Counter(expected)
     assert not lost and not made, f"lost {short(lost.elements())}, unexpected {short(made.elements())}"
     assert results == expected or not case.ordered, f"out of order: {short(results)}, not {short(expected)}"
@@ -109,5 +112,6 @@ def inject(sim: Simulation, fault: Fault) -> None:
 
 
 def restart(sim: Simulation, target: str) -> None:
-    Transfers.is_enabled = False  # a store in memory waits 10 s for the replicas of the stopped instances
+    # Limit in docs/store.md: "If all replicas have been gone for 10 s, the store starts again empty."
+    Transfers.is_enabled = False
     sim.restart(target)

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, note, settings
 
+from palm import DeadLettered
 from palm.sim.history import EntryKind
 from palm.testing.simulate import Simulation
+from tests.system import runner
 from tests.system.case import Case, Fault, Fork, Stage, cases
 from tests.system.runner import run_case
 
@@ -84,6 +87,17 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
     each()
     rare = {word for word in REQUIRED_EVENTS if seen[word] < 2 and not 0 < EXTRA_CASES < 25}
     assert not rare, f"too few cases produced {rare}: {seen}"
+
+
+@pytest.mark.parametrize(("route", "first_crash_s"), [("work.two fours.join", 0.3), ("fours.join work.tag", 12)])
+def test_dead_letter_beside_a_reduction_changes_no_other_result(route: str, first_crash_s: float) -> None:
+    """Few generated cases have enough crashes for a dead letter."""
+    crashes = tuple(Fault(first_crash_s + 2 * number, "crash", "work[0]", 0.2) for number in range(5))
+    case = Case(route=list(map(Stage, route.split())), messages=6, service_s=2, faults=crashes)
+    with mock.patch.object(runner, "check_results", wraps=runner.check_results) as check:
+        run_case(case)
+    [(_, outcomes, _)] = [call.args for call in check.call_args_list]
+    assert DeadLettered in map(type, outcomes)
 
 
 def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: pytest.MonkeyPatch) -> None:

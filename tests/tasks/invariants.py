@@ -141,6 +141,8 @@ class History:
             assert not order or run.caller == order.route[0].partition(".")[0], f"{run} has the wrong caller"
             if run.row is not None and not self._may_have_lost_claim(run):
                 # The row is read with uncommitted changes, and an operation is recorded only when it has returned.
+                # Limit in docs/tasks.md: "A running task is only asked to stop, and a stage that was already claimed
+                # can still start within 3 s."
                 is_ending = self._did(run.task, ("cancel", "delete"), run.start - LEASE_S, run.start + 0.01)
                 assert run.row[0] == "running" or is_ending, f"started without a claim: {run}"
                 assert (run.task, run.stage, run.row) not in seen, f"one claim started twice: {run}"
@@ -152,6 +154,8 @@ class History:
             done_at = self.done_at.get(run.task, inf)
             assert run.start <= done_at or self.may_be_lost(done_at), f"started after it was done: {run}"
             for name, at in self.operations[run.task]:
+                # Limit in docs/tasks.md: "A running task is only asked to stop, and a stage that was already claimed
+                # can still start within 3 s."
                 is_late = name != "replay" and run.start > at + LEASE_S and not self.may_be_lost(at)
                 assert not is_late or self._replayed(run.task, at, run.start), f"started after {name}: {run}"
 
@@ -183,6 +187,8 @@ class History:
             for first, second in pairwise(run for run in runs if run.task == task):
                 is_same_life = not self._replayed(task, first.start - LEASE_S, second.start)
                 # A rollback can revive a task that had ended, and that had given up its slot.
+                # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even if
+                # it is `at_most_once` or has a key."
                 is_revived = self._had("rollback", None, first.start - LEASE_S, second.start)
                 if first.start < at < second.start and is_same_life and not is_revived:
                     running.add(task)
@@ -194,8 +200,11 @@ class History:
         """
         position = {name: index for index, name in enumerate(self.orders)}
         for key, runs in self._runs_by_key().items():
+            # Limit in docs/tasks.md: "A replayed task can run after later tasks of its key."
             runs = [run for run in runs if run.task in position and not self._replayed(run.task, 0, run.start)]
             for first, second in pairwise(runs):
+                # Limit in docs/tasks.md: "Tasks are claimed in order, but one can start after a later one if their key
+                # has a `limit`, or if a fault delays its worker."
                 may_overlap = min(self.orders[first.task].limit, self.orders[second.task].limit) > 1
                 is_in_order = position[first.task] <= position[second.task] or may_overlap
                 assert is_in_order or self._may_have_lost_claim(first), f"{key}: {first} before {second}"
@@ -214,6 +223,8 @@ class History:
                     f"committed stage ran again: {second}"
                 )
             elif first.stage == second.stage and first.function == "once":
+                # Limit in docs/api.md: "Run a failed or cancelled task again, with the same id and payload, and with
+                # its retry count reset."
                 is_known = first.has_finished and not self._was_disturbed(first.worker, first.start, first.end + 1)
                 is_replay = self._replayed(first.task, first.start - LEASE_S, second.start)
                 assert is_replay and not is_known, f"at-most-once stage ran again: {second}"
@@ -222,6 +233,7 @@ class History:
         """A task can read its parents, unless one of the two was deleted, or it has failed before or was taken over."""
         for task, parent, at in self.missing:
             run = [run for run in self._runs_by_task()[task] if run.start <= at][-1]
+            # Limit in docs/tasks.md: "A replay, or a function that is still running, may then find them gone."
             is_excused = self.operations[task] or self._did(parent, ("delete",), 0, at + LEASE_S)
             is_excused = is_excused or self._replayed(task, 0, at) or self._may_be_taken_over(run, at)
             assert is_excused, f"{task} could not read its parent {parent}"
@@ -234,6 +246,10 @@ class History:
                 assert run.checkpoint in (None, *values), f"started with a foreign checkpoint: {run}"
                 last = runs[index - 1]
                 if index and last.stage == run.stage and last.reports:
+                    # Limit in docs/tasks.md: "Only the latest value is stored, twice a second, so a tight loop is
+                    # cheap, and a crash can lose the last second."
+                    # Limit in docs/tasks.md: "Progress that was not stored yet is lost in a stop, a freeze or an outage
+                    # of the journal, too."
                     was_disturbed = self._was_disturbed(last.worker, last.start - LEASE_S, run.start)
                     assert was_disturbed or run.checkpoint == last.reports[-1].value, f"lost its checkpoint: {run}"
                     self.reach("a try starts with a checkpoint")
@@ -251,6 +267,8 @@ class History:
                     assert shown not in stale, f"overwritten by a worker that was taken over: {run}"
             reports = runs[-1].reports
             if reports and reports[-1].at < sample.at - PROGRESS_S:
+                # Limit in docs/tasks.md: "Progress that was not stored yet is lost in a stop, a freeze or an outage of
+                # the journal, too."
                 was_disturbed = self._was_disturbed(
                     runs[-1].worker, runs[-1].start - LEASE_S, reports[-1].at + PROGRESS_S
                 )
@@ -260,6 +278,7 @@ class History:
         """Once all tasks have ended, each `enqueue` that added nothing has been followed by a start."""
         for task, at in self.absorbed:
             starts = [run.start for run in self._runs_by_task()[task] if run.stage == 0]
+            # Limit in docs/tasks.md: "Otherwise it adds a task, so a start follows every change unless you cancel it."
             is_excused = self._did(task, ("cancel", "delete"), at, inf) or self.may_be_lost(at)
             assert is_excused or max(starts, default=-inf) >= at, f"{task} absorbed a change, and did not start"
 
@@ -272,6 +291,8 @@ class History:
             assert result is None or (result["name"], result["done"]) == (info.id, [*stages]), f"{info} has {result}"
         elif isinstance(info.error, palm.FateUnknown):
             crashed_at = [one.started_at for one in info.tries if isinstance(one.error, palm.FateUnknown)]
+            # Limit in docs/tasks.md: "After a crash or a takeover, it therefore runs regardless of `expires`, or fails
+            # with `FateUnknown` if it is `at_most_once`, even if its function had not begun."
             was_starting = any(at and self._was_disturbed(None, at, at + 1) for at in crashed_at)
             assert was_starting or any(run.function == "once" for run in runs), f"failed while it waited: {info}"
 
@@ -355,13 +376,18 @@ class History:
 
     def may_be_lost(self, at: float) -> bool:
         """Whether the journal may have lost a commit that was made, or acknowledged, at about that time."""
+        # Limit in docs/guarantees.md: "A lost enqueue, retry or cancellation stays lost."
         return self._had("rollback", None, at - 0.1, at + 0.1)
 
     def _may_have_lost_claim(self, run: Run) -> bool:
+        # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even if it is
+        # `at_most_once` or has a key."
         return self._had("rollback", None, run.start - LEASE_S, run.start)
 
     def _may_be_taken_over(self, run: Run, at: float) -> bool:
         """Whether by that time the run's claim was lost, or its worker has been frozen for longer than a lease."""
+        # Limit in docs/tasks.md: "A function that was frozen and taken over continues when it wakes, and sees
+        # `self.message.cancelled`."
         freezes = [fault for fault in self.faults if fault.kind == "freeze" and fault.worker == run.worker]
         frozen_s = sum(max(0, min(fault.end, at) - max(fault.start, run.start - LEASE_S)) for fault in freezes)
         return frozen_s >= LEASE_S or self._may_have_lost_claim(run)

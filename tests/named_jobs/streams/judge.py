@@ -103,6 +103,8 @@ class Judge:
                 reach("a window is corrected")
                 self.corrected.add(name)
             seen = self.closed[end, key] = self.open.pop((end, key))
+            # Limit in docs/streams.md: "If a later stage fails on a window's result, `palm jobs retry` cannot repeat
+            # it, so set `retries` on that stage's function."
             if self.fails("plain.report", key):
                 self.unreported.add(name)
                 continue

@@ -159,7 +159,9 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
         assert supervisor.wait_until(lambda: not supervisor.is_running)
 
         counts = Counter[int]()
-        for window in topic.windows.values():  # a corrected result repeats the events of the first
+        # Limit in docs/streams.md: "A late event or a reset reopens a closed window, which then gives a second,
+        # corrected result with a new id."
+        for window in topic.windows.values():
             counts |= Counter(window["value"]["names"])
         failed = list(stream.failed_events())
         assert all(isinstance(event.error, LateEvent) for event in failed)

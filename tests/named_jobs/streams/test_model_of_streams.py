@@ -136,6 +136,8 @@ class Sink(palm.Connector):
     def write(self, output: palm.Output) -> None:
         rows = self._rows_of(output)
         with self._stream.supervisor.step("write"):
+            # Limit in docs/durable-jobs.md: "A write that is repeated after a crash has the same results and the same
+            # ids."
             self._rows += [row for row in rows if row[:2] not in [known[:2] for known in self._rows]]
 
     def _rows_of(self, output: palm.Output) -> list[tuple]:
@@ -315,6 +317,8 @@ class Stream:
         assert self._watermark() == judge.watermark
         results = [self.decode(result) for outcome in jobs.outcomes(self.name) for result in outcome.results]
         assert self._summary_of(results) == self._summary_of(judge.accepted)
+        # Limit in docs/streams.md: "After a crash, the function itself may run again for an event, so use
+        # `self.message.id` to make its other side effects idempotent."
         assert self.supervisor.has_had_fault or max(self.calls.values(), default=0) <= 1, "a function has run twice"
 
     def check_sinks(self) -> None:
@@ -329,6 +333,8 @@ class Stream:
                     "an older one wins"
                 )
                 counts = Counter(result["name"] for result in results)
+                # Limit in docs/streams.md: "A late event or a reset reopens a closed window, which then gives a second,
+                # corrected result with a new id."
                 assert {name for name in counts if counts[name] > 1} <= judge.corrected
             else:
                 in_order = sorted(expected, key=lambda result: judge.order.index(result["name"]))
@@ -342,7 +348,9 @@ class Stream:
 
     def play(self, rounds: int, *, deletes_job: bool) -> None:
         actions = [self.feed, self.feed, self.retry]
-        if self.is_windowed:  # how far `idle` closes windows after a reset depends on the restarts
+        if self.is_windowed:
+            # Limit in docs/streams.md: "With `idle`, how far the watermark advances again after a reset depends on
+            # whether the job restarts."
             actions += [self.replay, self.replay, *[self.reset_watermark] * (2 if self.window.idle is None else 0)]
         for action in self.feed, *self.rng.choices(actions, k=rounds), self.finish, actions[2 + self.is_windowed]:
             self.play_round(action)
