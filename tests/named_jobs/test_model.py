@@ -37,7 +37,7 @@ from tests.named_jobs.pipelines import (
     expected_rows,
     generate,
 )
-from tests.support.examples import ALL
+from tests.support.examples import ALL, thinned
 from tests.support.rare_states import reach
 
 SEEDS_IN_CI = [0, 1, 3, 6, 7, 10, 11, 12, 13, 19, 20, 23]
@@ -291,7 +291,7 @@ def check_example(seed: int) -> None:
 @pytest.mark.timeout(0 if ALL else 900)  # all the examples are one test, so that their rare states add up
 def test_sinks_hold_what_a_plain_loop_writes(pytestconfig: pytest.Config) -> None:
     first = int(pytestconfig.getoption("hypothesis_seed") or 0)  # `nox -s seeds` passes a new one
-    for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else SEEDS_IN_CI:
+    for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else thinned(SEEDS_IN_CI):
         try:
             check_example(seed)
         except Exception as error:

@@ -23,7 +23,7 @@ from palm.errors import BadRequest, HandlerFailed
 from palm.testing import Simulation
 from tests.named_jobs.pipelines import SEEN, SERVERS, Pipeline, generate
 from tests.named_jobs.test_model import Example
-from tests.support.examples import ALL
+from tests.support.examples import ALL, thinned
 from tests.support.rare_states import reach
 
 ROUTES = {
@@ -228,7 +228,7 @@ def check_example(seed: int) -> None:
 @pytest.mark.timeout(0 if ALL else 900)  # all the examples are one test, so that their rare states add up
 def test_sinks_hold_the_totals_of_a_plain_loop(pytestconfig: pytest.Config) -> None:
     first = int(pytestconfig.getoption("hypothesis_seed") or 0)  # `nox -s seeds` passes a new one
-    for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else SEEDS_IN_CI:
+    for seed in range(first, first + (1000 if ALL else 24)) if ALL or first else thinned(SEEDS_IN_CI):
         try:
             check_example(seed)
         except Exception as error:

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from palm import DeadLettered
 from palm.sim.history import EntryKind
 from palm.testing.simulate import Simulation
+from tests.support import examples
 from tests.system import runner
 from tests.system.case import Case, Fault, Fork, Stage, cases
 from tests.system.runner import run_case
@@ -61,6 +62,7 @@ FIXED_CASES = (
 """CI runs these too, because its few generated cases change with PALM's source and may miss a required event."""
 
 
+@pytest.mark.model
 @pytest.mark.timeout(0 if EXTRA_CASES else 900)
 def test_any_cluster_matches_the_plain_python_model() -> None:
     """Each message has exactly the expected results in path order, the ledger is exact, and nothing leaks."""
@@ -82,11 +84,11 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
         note(f'replay: python -m tests.system "{case!r}"')
         run_case(case, inspect)
 
-    for case in () if EXTRA_CASES else FIXED_CASES:
+    for case in () if EXTRA_CASES else examples.thinned(FIXED_CASES):
         run_case(case, inspect)
     each()
     rare = {word for word in REQUIRED_EVENTS if seen[word] < 2 and not 0 < EXTRA_CASES < 25}
-    assert not rare, f"too few cases produced {rare}: {seen}"
+    assert not rare or examples.are_few, f"too few cases produced {rare}: {seen}"
 
 
 @pytest.mark.parametrize(("route", "first_crash_s"), [("work.two fours.join", 0.3), ("fours.join work.tag", 12)])

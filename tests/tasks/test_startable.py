@@ -38,6 +38,7 @@ def without_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
 @pytest.mark.usefixtures("without_catching_up")
+@pytest.mark.model
 def test_counts_are_those_after_unblocking(dialect: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = f"{tmp_path}/journal.db" if dialect == "sqlite" else request.getfixturevalue("postgres_url")
     names = count()
