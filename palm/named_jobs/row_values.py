@@ -8,6 +8,7 @@ import re
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from itertools import chain
 from types import GenericAlias
 from typing import Any, Callable, Mapping
 from uuid import UUID
@@ -31,6 +32,8 @@ _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
 _ONLY_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
 _BULK_CLASSES: dict[str, type] = {"decimal": Decimal, "date32": date, "timestamp": datetime}
 """The kinds whose usual text msgspec parses to the same value as `_PARSERS`."""
+_PLAIN_ITEMS: dict[Any, type] = {None: float, "double": float, "int64": int}
+"""For the type of a list's items, the class that needs no conversion. Embeddings have hundreds of items in each row."""
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
@@ -124,6 +127,11 @@ def typed_result(result: Any, payload: bytes, types: ColumnType) -> Any:
 def typed_column(values: list[Any], column_type: ColumnType) -> list[Any]:
     """Like `typed_value` for each value, but without running Python code for each if they are plain scalars."""
     classes = set(map(type, values)) - {type(None)}
+    if classes == {list} and isinstance(column_type, list | None):
+        items = list(chain.from_iterable(filter(None, values)))
+        item_type = column_type[0] if column_type else None
+        if item_type in (None, "double", "int64") and set(map(type, items)) <= {_PLAIN_ITEMS[item_type], type(None)}:
+            return values
     if isinstance(column_type, str | None) and classes.isdisjoint((list, dict)):
         names = (column_type or "", kind_of(column_type))
         if not any((name, cls) in _PARSERS for name in names for cls in classes):

@@ -128,6 +128,10 @@ class ColumnSurvey:
         elif not (text := msgspec.json.encode(numbers)).translate(None, b'0123456789.,-[]"'):  # no exponent or NaN
             self._scale = max(self._scale, count_decimals(text))
             numbers = [max(numbers), min(numbers)]
+        elif kind == "double" and b"null" not in text and b"e" not in text.replace(b"e-", b""):
+            # Only tiny numbers have an exponent, and the digits before it are fewer than their decimals.
+            self._scale = max(self._scale, count_decimals(text))
+            numbers = [max(numbers), min(numbers), *(number for number in numbers if -1e-4 < number < 1e-4)]
         for number in map(Decimal, set(map(str, numbers))):
             if number.is_finite():
                 self._integer_digits = max(self._integer_digits, number.adjusted() + 1 if number else 0)
@@ -225,6 +229,8 @@ def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> A
 def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:
     """Whether all the typed values have the one class that pyarrow stores unchanged in this type, or refuses."""
     classes = set(map(type, values)) - {type(None)}
+    if pyarrow.types.is_list(arrow_type) and classes == {list}:
+        return _needs_no_check(list(chain.from_iterable(filter(None, values))), arrow_type.value_type)
     if pyarrow.types.is_timestamp(arrow_type):
         is_exact = arrow_type.unit == "us" and classes == {datetime}
         return is_exact and _has_zones(filter(None, values)) == {bool(arrow_type.tz)}

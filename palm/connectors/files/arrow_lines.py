@@ -1,11 +1,14 @@
 """Converts JSON Lines to an Arrow table with pyarrow's own parser, which is several times as fast as `to_array`.
 
 That parser rounds numbers and reads a date as a time. It is therefore used only for flat rows, and its result only if
-every value is plainly of its column's type. Import this module only after `import_pyarrow` has succeeded.
+every value is plainly of its column's type. Lists of floats, such as embeddings, are taken out of the rows first.
+Import this module only after `import_pyarrow` has succeeded.
 """
 
 from __future__ import annotations
 
+from itertools import chain
+from types import NoneType
 from typing import Any
 
 import msgspec
@@ -19,12 +22,17 @@ _NATIVE_KINDS = {
     pyarrow.null(): "", pyarrow.bool_(): "bool", pyarrow.int64(): "int64", pyarrow.float64(): "double",
     pyarrow.string(): "string",
 }  # fmt: skip
+_VECTOR = pyarrow.list_(pyarrow.float64())
+_VECTOR_HINTS: tuple[ColumnType, ...] = (None, [None], ["double"])
 _DATE = r"[1-9]\d{3}-\d\d-\d\d"
 
 
 def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
     """Return the table, or None if a row needs more care or may not fit the schema."""
     declared = types if isinstance(types, dict) else {"value": types}
+    vectors = [field for field in schema if field.type == _VECTOR and declared.get(field.name) in _VECTOR_HINTS]
+    if vectors:
+        return _parse_with_vectors(lines, schema, declared, vectors)
     patterns = [_pattern_of(field, declared.get(field.name)) for field in schema]
     if not patterns or None in patterns or (pyarrow.float64() in schema.types and _may_be_rounded(lines)):
         return None
@@ -40,6 +48,32 @@ def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
         return table.cast(schema) if all(map(_is_plain, table.columns, patterns)) else None
     except pyarrow.ArrowException:
         return None
+
+
+def _parse_with_vectors(lines: bytes, schema: Any, types: dict[str, ColumnType], vectors: list[Any]) -> Any:
+    names = [field.name for field in vectors]
+    others = pyarrow.schema(field for field in schema if field.name not in names)
+    if any(_pattern_of(field, types.get(field.name)) is None for field in others):
+        return None
+    try:
+        rows = _decode_lines(lines)
+    except (ValueError, RecursionError):
+        return None
+    if _encode_lines(rows) != lines:  # a number may have more digits than its float
+        return None
+    columns = {}
+    for name in names:
+        values = [row.pop(name, None) for row in rows]
+        if not set(map(type, values)) <= {list, NoneType}:
+            return None
+        if not set(map(type, chain.from_iterable(filter(None, values)))) <= {float, NoneType}:
+            return None
+        columns[name] = pyarrow.array(values, _VECTOR)
+    if any(rows) or len(others):
+        if (table := parse_lines(_encode_lines(rows), others, types)) is None:
+            return None
+        columns.update(zip(table.column_names, table.columns, strict=True))
+    return pyarrow.Table.from_arrays([columns[name] for name in schema.names], schema=schema)
 
 
 def _pattern_of(field: Any, column_type: ColumnType) -> str | None:
