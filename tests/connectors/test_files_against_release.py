@@ -116,6 +116,8 @@ def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tm
         if isinstance(new, str):
             assert old != right or isinstance(now, str) and before != meant or is_ambiguous(path, types, index, new)
         else:
+            # Limit in docs/api.md: "If nothing in the file suggests decimal commas, `1.250` has a decimal point, except
+            # in an `int` column, where it fails."
             assert new in (old, right)
 
 
@@ -149,6 +151,7 @@ def test_a_result_is_written_as_before_or_corrected(call_released, tmp_path_fact
         assert sorted(new.read_bytes().splitlines()) == sorted(old.read_bytes().splitlines())
     columns = (pyarrow.parquet.read_table(paths[2]).sort_by("id")["x"].to_pylist() for paths in (before, now))
     for old, new, right in zip(*columns, values, strict=True):
+        # Limit in docs/api.md: "A column without a known type is text if its first values differ in type."
         assert new in (old, right)
 
 

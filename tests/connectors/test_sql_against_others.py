@@ -108,12 +108,12 @@ class Customers(palm.RegisteredServer):
 @given(st.lists(st.tuples(UPDATES, st.integers(0, 2)), min_size=3, max_size=8), st.booleans(), st.floats(0, 3))
 def test_a_partial_update_waits_for_the_message_that_creates_its_row(updates, is_in_journal, crash_at_s):
     updates = [({"id": 1, "name": "Ann"}, 2), ({"id": 1, "city": "Oslo"}, 0), *updates]
-    expected, failures = {}, []
+    created, may_fail = set(), set()
     for sequence, (update, _) in enumerate(updates):
-        if update["id"] in expected or "name" in update:
-            expected[update["id"]] = expected.get(update["id"], {"city": None}) | update
-        else:
-            failures.append(sequence)
+        if "name" in update:
+            created.add(update["id"])
+        elif update["id"] not in created:
+            may_fail.add(sequence)
     with simulate(Customers, name="customers") as sim:
         url, client = None if is_in_journal else f"sqlite:///{sim.folder}/shop.db", sim.client()
         database = UserDatabase(url) if url else sim.journal
@@ -126,11 +126,12 @@ def test_a_partial_update_waits_for_the_message_that_creates_its_row(updates, is
         with database.transaction() as tx:
             stored = tx.execute("SELECT id, name, city FROM t ORDER BY id")
     # A partial update that precedes its row's creation succeeds if it is slow enough, and then adds its city.
-    early = {updates[sequence][0]["id"] for sequence in set(failures) - failed}
-    assert failed <= set(failures)
-    assert [row for row in stored if row[0] not in early] == [
-        (id, row["name"], row["city"]) for id, row in sorted(expected.items()) if id not in early
-    ]
+    assert failed <= may_fail
+    expected = {}
+    for sequence, (update, _) in enumerate(updates):
+        if sequence not in failed:
+            expected[update["id"]] = expected.get(update["id"], {"city": None}) | update
+    assert stored == [(id, row["name"], row["city"]) for id, row in sorted(expected.items())]
 
 
 @pytest.mark.parametrize(("name", "fits"), [("x" * 63, True), ("x" * 64, False), ("é" * 32, False)])

@@ -242,6 +242,8 @@ class Example:
             # messages, or of a stage after such a sink: another client's message that was there in all three crashes
             # can become a dead letter too."
             stages = takewhile(lambda stage: stage.server not in ("zip", "order", "reduce"), self.script.route)
+            # Limit in docs/guarantees.md: "The parts of a scattered message share their crashes and are not always
+            # isolated, so a poison part can crash more instances, and fail a harmless part or message."
             stages = [stage for stage in stages if stage.server != "scatter"]
             self.script.poison = (rng.choice(stages).function, b"A1") if stages else None
         for job in self.jobs.values():

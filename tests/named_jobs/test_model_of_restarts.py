@@ -285,6 +285,8 @@ class Job:
             self.messages.append(Message(sequence, payload, record, set(self.sinks)))
             self.choose_fate(self.messages[-1])
             self.deliveries.append(self.messages[-1])
+            # Limit in docs/guarantees.md: "After a restart, a job does not recognize a redelivered record if `keep` has
+            # deleted its outcome."
             if self.style == "ids" and not self.prunes and rng.random() < 0.4:
                 reach("a message is delivered again")
                 self.deliveries.append(rng.choice(self.messages[-3:]))
