@@ -15,11 +15,12 @@ from palm.cli.output import format_time, print_notice, print_outcome, print_tabl
 from palm.cli.parser import CommandParser
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
-from palm.errors import BadRequest
+from palm.errors import BadRequest, UnreadableRecord
 
 if TYPE_CHECKING:
     from palm.messaging.jobs.message_outcomes import Outcome
     from palm.named_jobs.jobs import JobInfo, NamedJobs
+    from palm.wire.source_record import Record
 
 MAX_LISTED_FAILURES = 100
 
@@ -73,6 +74,10 @@ def failure_entry(outcome: Outcome) -> dict[str, Any]:
     return {"sequence": outcome.sequence, "id": outcome.id, "error": type(error).__name__, "text": str(error)}
 
 
+def origin_entry(record: Record) -> dict[str, Any]:
+    return {} if record.file is None else {"file": record.file, "line": record.line}
+
+
 def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
     infos = jobs.list()
     if args.json:
@@ -96,9 +101,10 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
 
 def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
     job = jobs.info(args.name)
-    failures = list(islice(jobs.failures(args.name), MAX_LISTED_FAILURES if args.json else 10))
+    failures = list(islice(jobs.located_failures(job), MAX_LISTED_FAILURES if args.json else 10))
     if args.json:
-        print(json.dumps(_entry(job) | {"failures": list(map(failure_entry, failures))}))
+        entries = [failure_entry(outcome) | origin_entry(record) for outcome, record in failures]
+        print(json.dumps(_entry(job) | {"failures": entries}))
         return
     fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
     fields["results"] = job.failed_results and f"{fields.pop('failed_results'):,} failed"
@@ -106,14 +112,17 @@ def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
     if job.share_done is not None:
         fields.pop("share_done", None)
         fields["done"] = f"{_percent(job)} of the input"
-    for key, value in [*fields.items(), *(("failure", failure_line(outcome)) for outcome in failures)]:
+    for key, value in [*fields.items(), *(("failure", failure_line(*failure)) for failure in failures)]:
         if value:
             print_text(f"{key:>10}  {one_line(value)}")
 
 
 def _failures(jobs: NamedJobs, args: argparse.Namespace) -> None:
-    for outcome in jobs.failures(args.name):
-        print(json.dumps(_outcome_entry(outcome)) if args.json else one_line(failure_line(outcome)))
+    for outcome, record in jobs.located_failures(jobs.info(args.name)):
+        if args.json:
+            print(json.dumps(_outcome_entry(outcome) | origin_entry(record)))
+        else:
+            print(one_line(failure_line(outcome, record)))
 
 
 def _outcomes(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -173,9 +182,17 @@ def _as_bytes(payload: Any) -> bytes:
     return b"" if payload is None else encode_value(payload)
 
 
-def failure_line(outcome: Outcome) -> str:
+def failure_line(outcome: Outcome, record: Record) -> str:
+    payload = _as_bytes(outcome.payload)[:200].decode(errors="backslashreplace")
+    return f"{failure_summary(outcome, record)}; payload: {payload}"
+
+
+def failure_summary(outcome: Outcome, record: Record) -> str:
     label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
-    return f"{label}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
+    if record.file is None or isinstance(outcome.error, UnreadableRecord):  # whose text names the place
+        return f"{label}: {outcome.error}"
+    place = record.file if record.line is None else f"{record.file}, line {record.line}"
+    return f"{label}: {outcome.error} (in {place})"
 
 
 def _percent(job: JobInfo) -> str:

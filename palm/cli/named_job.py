@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
 
 from palm.cli.cluster import as_json, open_client, stages
-from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line
+from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, failure_summary, origin_entry
 from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
@@ -23,7 +23,10 @@ from palm.errors import BadRequest
 from palm.named_jobs.unreadable import Unreadable
 
 if TYPE_CHECKING:
+    from palm.messaging.jobs.message_outcomes import Outcome
+    from palm.named_jobs.incremental import LastRun
     from palm.named_jobs.run import Run
+    from palm.wire.source_record import Record
 
 _FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
 _SINK_OPTIONS = ("replace", "partition_by")
@@ -96,7 +99,7 @@ def run(args: argparse.Namespace) -> int:
     """Run the named job, and return the exit code.
 
     The exit code is 0 if every message was delivered, 1 if a message, a result or the job failed, and 2 if the options
-    are invalid.
+    are invalid. For an incremental job, only the failures since its last finished run count.
     """
     try:
         _check(args)
@@ -104,6 +107,8 @@ def run(args: argparse.Namespace) -> int:
     except BadRequest as error:
         print_notice("job", error)
         return 2
+    if args.direct and not sinks:
+        print_notice("job", "the results are discarded, because a direct job prints none: to keep them, add --out")
     try:
         with open_client(args, wait=args.wait) as client, _showing("merge"), _showing("progress"):
             route, headers = stages(args.route), dict(args.headers)
@@ -116,8 +121,11 @@ def run(args: argparse.Namespace) -> int:
                 direct=bool(args.direct),
                 standby=bool(args.standby),
             )
-        _report(args, finished, prints_results=not (sinks or args.direct))
-        return int(finished.ledger.delivered < finished.ledger.sent or any(finished.failures()))
+        last_run = finished._jobs.last_run(finished._job) if args.incremental else None
+        failures = list(islice(finished._jobs.located_failures(finished._job, last_run), MAX_LISTED_FAILURES))
+        _report(args, finished, last_run, failures, prints_results=not (sinks or args.direct))
+        is_incomplete = last_run is None and finished.ledger.delivered < finished.ledger.sent
+        return int(is_incomplete or bool(failures))
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
         raise
@@ -125,7 +133,7 @@ def run(args: argparse.Namespace) -> int:
 
 @contextmanager
 def _showing(topic: str) -> Iterator[None]:
-    """Print the progress of a direct job, or of the final merge of output files."""
+    """Print the progress of a direct job or of a final merge, and the counts of an incremental run."""
     logger, handler = logging.getLogger(f"palm.client.{topic}"), logging.StreamHandler()
     handler.setFormatter(logging.Formatter("palm job: %(message)s"))
     logger.setLevel(logging.INFO)
@@ -223,13 +231,23 @@ def _piped_lines(name: str) -> Iterator[bytes | Unreadable]:
                 yield line
 
 
-def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) -> None:
-    """Print the results and failures of all runs of the job, in input order."""
+def _report(
+    args: argparse.Namespace,
+    finished: Run,
+    last_run: LastRun | None,
+    failures: list[tuple[Outcome, Record]],
+    *,
+    prints_results: bool,
+) -> None:
+    """Print the results of all runs of the job, and the failures, in input order."""
     results = (result for outcome in finished.outcomes() for result in outcome.results) if prints_results else ()
-    listed = [] if args.errors == "skip" else list(islice(finished.failures(), MAX_LISTED_FAILURES))
+    listed = [] if args.errors == "skip" else failures
     if args.json:
         report = {"name": args.name, "route": stages(args.route), "messages": finished.ledger.sent}
-        report |= {"ledger": finished.ledger._asdict(), "failures": list(map(failure_entry, listed))}
+        entries = [failure_entry(outcome) | origin_entry(record) for outcome, record in listed]
+        report |= {"ledger": finished.ledger._asdict(), "failures": entries}
+        if last_run is not None:
+            report["added"] = {"files": last_run.files, "rows": last_run.rows}
         print(json.dumps(report | {"results": list(map(as_json, results))} if prints_results else report))
         return
     on_terminal = sys.stdout.isatty()
@@ -237,7 +255,7 @@ def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) ->
         for result in results:
             output.write((escape_payload(result) if on_terminal else result) + b"\n")
         output.flush()
-    for outcome in listed:
+    for outcome, record in listed:
         is_result = outcome.sequence is None  # only its payload shows its key
-        print_notice("job", failure_line(outcome) if is_result else f"message {outcome.sequence}: {outcome.error}")
+        print_notice("job", failure_line(outcome, record) if is_result else failure_summary(outcome, record))
     print_notice("job", finished.ledger)

@@ -249,6 +249,8 @@ class Commit:
     def _write_inputs(self, tx: Transaction, counts: Counter[str]) -> None:
         if self._unsaved is None:
             return
+        for write in self._unsaved.writes:
+            write(tx)
         now, previous = time.time(), json.dumps(self._claim.position)
         for chunk in self._chunks:
             ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)  # numbered ids can be computed again

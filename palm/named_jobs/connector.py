@@ -135,6 +135,22 @@ class Output:
         return len(self.payloads)
 
 
+class SourceJournal(NamedTuple):
+    """Internal: lets the source of an incremental job keep records that are too many for its position.
+
+    Attributes:
+        job: The job's key in the journal's tables.
+        read: Calls a function in a read-only transaction.
+        commit_with_batch: Takes a write, to be committed together with the batch that the running `read` returns.
+        source_index: The source's index in its `Merge`.
+    """
+
+    job: int
+    read: Callable[[Callable[[Transaction], None]], None]
+    commit_with_batch: Callable[[Callable[[Transaction], None]], None]
+    source_index: int = 0
+
+
 class JobContext(NamedTuple):
     """The named job that a source or sink belongs to.
 
@@ -148,6 +164,8 @@ class JobContext(NamedTuple):
         sinks: Internal: the job's sinks, so that a source can check that none of them overwrites it.
         id: Internal: the job's key in the journal's tables.
         check_owner: Internal: takes a transaction of the journal, and raises if another process has taken the job over.
+        source: Internal: the job's source, so that a sink can tell whether it ends.
+        source_journal: Internal: set only for an incremental source.
     """
 
     name: str
@@ -158,6 +176,8 @@ class JobContext(NamedTuple):
     sinks: Sequence[Sink] = ()
     id: int = 0
     check_owner: Callable[[Transaction], None] | None = None
+    source: Source | None = None
+    source_journal: SourceJournal | None = None
 
 
 class Connector:
@@ -171,6 +191,8 @@ class Connector:
 
     linger_s: float = 0.0
     needs_earlier: Callable[[bytes], bool] | None = None
+    _palm_is_incremental: bool = False
+    """Whether a finished job reads this source again. See `palm.named_jobs.incremental`."""
 
     def describe(self) -> str:
         """Return a description of the data that this connector reads or writes. A job refuses to continue if the

@@ -18,18 +18,27 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
+from palm.named_jobs.incremental import LastRun, load_last_run
 from palm.named_jobs.job_types import DIRECT_STAGE, HOLDER_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
+from palm.named_jobs.source_records import records_of
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
+from palm.wire.source_record import NO_RECORD, Record
 
 HEARTBEAT_INTERVAL_S = 5.0
 """The longest interval between the commits of a running job. Each commit serves as the job's heartbeat. During a
 commit, the job also checks whether a user has requested a retry, and whether another process has taken the job over.
 """
+
+OLD_OUTPUT_STAYS = (
+    "The old output stays, so a new job would repeat its rows: remove it first, or for a folder of files, pass "
+    "replace=True"
+)
+"""The end of each error that advises starting over."""
 
 DIRECT_PREFIX = "direct "
 """Precedes the description of a direct job's source."""
@@ -220,7 +229,7 @@ class NamedJobs:
             if reduces is not None and (counts or failed_keys):
                 raise BadRequest(
                     f"the direct map-reduce {name!r} cannot be retried, because its tables are merged only once: "
-                    "delete the job and its output, and run it again"
+                    f"delete the job and its output, and run it again. {OLD_OUTPUT_STAYS}"
                 )
             results = queue_rejected_results(tx, job.id)
             update = "UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_queued = 0 AND is_late <= ?"
@@ -277,6 +286,23 @@ class NamedJobs:
         """Internal: like `stream`, but without reading the journal."""
         return StreamState(self._journal, job.id, parse_route(job.route), self._shield, self._timeout_s)
 
+    def last_run(self, job: JobInfo) -> LastRun:
+        """Internal: describe the last finished run of an incremental job."""
+        with self._transaction(read_only=True) as tx:
+            return load_last_run(tx, job.id)
+
+    def located_failures(self, job: JobInfo, run: LastRun | None = None) -> Iterator[tuple[Outcome, Record]]:
+        """Internal: yield each failure with the source's record of its message. With `run`, only those of that run."""
+        first_sequence = 0 if run is None or run.has_retried else run.first_sequence
+        for chunk, page in self._message_pages(job, only_failures=True, next_sequence=first_sequence):
+            sequences: list[Any] = [outcome.sequence for outcome in page]
+            for outcome, record in zip(page, records_of(chunk.records, sequences), strict=True):
+                if run is None or run.includes(outcome):
+                    yield outcome, record
+        for outcome in chain.from_iterable(self._emitted_pages(job, only_failures=True)):
+            if run is None or run.includes(outcome):
+                yield outcome, NO_RECORD
+
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
         if job.source.startswith(f"{DIRECT_PREFIX}Files(") and not only_failures:
@@ -286,12 +312,14 @@ class NamedJobs:
         decoder, stage = None if returns is None else ResultDecoder(returns), parse_route(job.route)[-1]
         if decoder is not None:
             decoder.source_form = job.form
-        for page in chain(self._message_pages(job, only_failures), self._emitted_pages(job, only_failures)):
+        message_pages = (page for _, page in self._message_pages(job, only_failures))
+        for page in chain(message_pages, self._emitted_pages(job, only_failures)):
             yield page if decoder is None else [decode_outcome(outcome, decoder, stage) for outcome in page]
 
-    def _message_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+    def _message_pages(
+        self, job: JobInfo, only_failures: bool, next_sequence: int = 0
+    ) -> Iterator[tuple[Chunk, Sequence[Outcome]]]:
         table, column = ("palm_failures", "sequence") if only_failures else ("palm_inputs", "start")
-        next_sequence = 0
         while True:
             with self._transaction(read_only=True) as tx:
                 [(first,)] = tx.execute(
@@ -305,7 +333,7 @@ class NamedJobs:
                     "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
                     [job.id, chunk.start, next_sequence := chunk.sequences.stop],
                 )
-            yield _outcomes_of(chunk, results, failures)
+            yield chunk, _outcomes_of(chunk, results, failures)
 
     def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
         """Yield the results that belong to no single message, followed by those that a sink has rejected."""
@@ -358,6 +386,8 @@ def _info_of(row: Row, now: float) -> JobInfo:
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)
     merging = merging.decode() if merging and state == "running" else ""
+    if share is not None and not sent and state != "finished":  # files that cannot be read are not counted as left
+        share = 0
     return JobInfo(
         name,
         state,

@@ -10,7 +10,7 @@ import time
 from contextlib import closing, suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from palm.core.backoff import Backoff
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest, JobChanged
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
+from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, description_of, hooks_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.progress import CaughtUp
@@ -27,6 +28,7 @@ from palm.named_jobs.row_values import json_value
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, kind_of
 from palm.payloads.declared import StringForm
+from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ class Merge(Connector):
         if not sources or len(set(readers)) < len(sources):
             raise BadRequest("Merge needs different sources that are not merges, as in Merge(ride=rides, fare=fares)")
         self._feeds: list[_Feed] = []
+        self._palm_is_incremental = any(map(is_incremental, self.sources.values()))
 
     def describe(self) -> str:
         """Internal: identify the sources and their order."""
@@ -77,8 +80,8 @@ class Merge(Connector):
         """Internal: start a thread for each source."""
         self._shared = shared
         self._feeds = [
-            _Feed(shared, name, source, _Place(*(position or {}).get(name, ())), job)
-            for name, source in self.sources.items()
+            _Feed(shared, name, source, _Place(*(position or {}).get(name, ())), job, index)
+            for index, (name, source) in enumerate(self.sources.items())
         ]
         for feed in self._feeds:
             shared.spawn("iterator", feed.run)
@@ -146,7 +149,15 @@ class _Place(NamedTuple):
 class _Feed:
     """One source of a merge. `run` is its thread, and the other methods are for the reader's."""
 
-    def __init__(self, shared: SharedState, name: str, source: Source, place: _Place, job: JobContext) -> None:
+    def __init__(
+        self, shared: SharedState, name: str, source: Source, place: _Place, job: JobContext, index: int
+    ) -> None:
+        self._job_journal, own_journal = job.source_journal, None
+        self._writes: list[Callable[[Transaction], None]] = []
+        """The writes that the source wants to have committed with the batch that is ready."""
+        if self._job_journal is not None and is_incremental(source):
+            own_journal = self._job_journal._replace(commit_with_batch=self._writes.append, source_index=index)
+            place = place._replace(is_finished=False)
         self.name, self.taken, self.taken_at = name, place, -inf
         self.ready: RecordBatch | Exception | None = None
         """The next batch, whose position is a `_Place`."""
@@ -154,7 +165,7 @@ class _Feed:
         self.is_closing = self.is_stream = False
         self._shared, self._source, self._place = shared, source, place
         self.types = shared.types.of_field(name)
-        self._job = job._replace(types=self.types)
+        self._job = job._replace(types=self.types, source_journal=own_journal)
         self._acked: Any = None
         self._partitions: dict[Any, CaughtUp | None] = {(name, None): None}
         self._unnoted: RecordBatch | None = None
@@ -177,6 +188,8 @@ class _Feed:
         if isinstance(self.ready, Exception):
             raise self.ready
         assert self.ready is not None, "the batch is ready"
+        while self._writes and self._job_journal is not None:
+            self._job_journal.commit_with_batch(self._writes.pop(0))
         batch = self._unnoted = self.ready
         self.ready, self.taken, self.taken_at = None, batch.position, time.monotonic()
         return batch

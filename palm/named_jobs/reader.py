@@ -6,11 +6,12 @@ import time
 from collections import deque
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any, Iterator, Sequence
+from typing import Any, Callable, Iterator, Sequence
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
-from palm.named_jobs.connector import JobContext, RecordBatch, Source
+from palm.named_jobs.connector import JobContext, RecordBatch, Source, SourceJournal
+from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
@@ -52,6 +53,8 @@ class Reader:
         self._acked: tuple[int, Any] | None = None
         self._retries: int | None = None
         self._source_id = ""
+        self._writes: list[Callable[[Transaction], None]] = []
+        """The writes that the source wants to have committed with its next batch."""
         self._known_ids: set[str] = set()
         self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
         """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is stored with the sequence number of
@@ -60,6 +63,9 @@ class Reader:
 
     def run(self, context: JobContext) -> None:
         source, shared = self._source, self._shared
+        if is_incremental(source):
+            journal = SourceJournal(self._job.id, partial(shared.transact, read_only=True), self._writes.append)
+            context = context._replace(source_journal=journal)
         if isinstance(source, IterableSource):
             source.start(shared, self._position, self._is_read)
         if isinstance(source, Merge):
@@ -195,7 +201,7 @@ class Reader:
         """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
         shared = self._shared
         values, position, ids = batch = self._without_duplicates(batch)
-        if not (len(values) or is_last) and position == self._position:
+        if not (len(values) or is_last or self._writes) and position == self._position:
             self._note_partitions(batch)
             return False
         payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
@@ -215,6 +221,8 @@ class Reader:
                 unsaved.records[first] = NO_RECORD
                 unsaved.records.update((first + index, record) for index, record in batch.records.items())
             unsaved.unreadable.update((first + index, reason) for index, reason in unreadable.items())
+            unsaved.writes += self._writes
+            self._writes.clear()
             unsaved.position, unsaved.is_last = position, is_last
             shared.add_backlog(payloads)
             self._note_partitions(batch)

@@ -26,7 +26,7 @@ from palm.errors import BadRequest, PalmError
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.iterable_sources import hooks_of
 from palm.named_jobs.job_types import REDUCTION_STAGE
-from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.records import load_unfinished, pack, results_of
 from palm.named_jobs.rejections import save_failed_results
@@ -190,7 +190,7 @@ class ReductionSender:
         shared = self._shared
         shared.late_error = refusal = BadRequest(
             f"the failed messages of the job {shared.name!r} cannot be retried, because {reason}: delete the job with "
-            f"`palm jobs delete` or client.named_jobs.delete({shared.name!r}), and run it again"
+            f"`palm jobs delete` or client.named_jobs.delete({shared.name!r}), and run it again. {OLD_OUTPUT_STAYS}"
         )
         sequences = list(shared.retrying)
         endings = [failures.get(sequence, refusal) for sequence in sequences]

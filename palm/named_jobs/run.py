@@ -17,6 +17,7 @@ from palm.messaging.options import check_seconds
 from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
+from palm.named_jobs import incremental
 from palm.named_jobs.connector import Sink, Source
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
@@ -111,6 +112,8 @@ class RunRequest:
         source, sinks = source_of(source), sinks_of(into)
         route, self.returns = resolve(route, returns)
         options.create_runner(core, (), parse_route(route))  # checks the options
+        if incremental.is_incremental(source):
+            incremental.check_sinks(sinks)
         if direct is not None:
             source = direct(source, parse_route(route), sinks)
         if self.returns is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import time
 from contextlib import ExitStack, suppress
@@ -15,12 +16,13 @@ from palm.core.route import Route, RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
+from palm.named_jobs import incremental
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
-from palm.named_jobs.connector import Connector, JobContext, Sink, Source
+from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
-from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
+from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
@@ -53,6 +55,11 @@ another thread is blocked until that commit. Otherwise the job waits for the lon
 CPU time.
 """
 
+ALREADY_FINISHED = (
+    "nothing was read, because the job has already finished. To read the new files in each run, start a new job with "
+    "Files(..., incremental=True) or --incremental. The old output stays unless that job has replace=True"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSpec:
@@ -77,6 +84,7 @@ class NamedJobRunner:
         self._core = core
         self._spec = spec
         self._route = parse_route(spec.route)
+        self._is_incremental = incremental.is_incremental(spec.source)
 
     def run(self) -> JobInfo:
         self._source = description_of(self._spec.source)
@@ -88,7 +96,8 @@ class NamedJobRunner:
             name = self._spec.name
             raise JobChanged(
                 f"cannot continue the job {name!r} in {self._core.journal.url}: {error}. To start over, use another "
-                f"name, or delete the job with `palm jobs delete` or client.named_jobs.delete({name!r})"
+                f"name, or delete the job with `palm jobs delete` or client.named_jobs.delete({name!r}). "
+                f"{OLD_OUTPUT_STAYS}"
             ) from None
         finally:
             self.is_running = False
@@ -96,18 +105,22 @@ class NamedJobRunner:
     def _run_until_finished(self) -> JobInfo:
         core, source = self._core, self._spec.source
         standby, owner = Standby(core, self._spec.name, self._check_standby) if self._spec.is_standby else None, ""
+        has_waited = False  # while another process finished the job
         # Repeats if commits were lost, failures were queued after the source had ended, or a standby has to wait again.
         while True:
             shared = SharedState(core, self._spec.name)
             with confirmed_reads():
                 job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
-            if job is not None and job.state == "finished":
+            if job is not None and job.state == "finished" and (has_waited or not self._is_incremental):
                 if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
+                if not has_waited and _reads_files(source):
+                    logging.getLogger("palm.client").warning("job %r: %s", job.name, ALREADY_FINISHED)
                 return job
             core.run_steps(core.connect)
             last_commit = None
-            if standby is not None and (last_commit := standby.wait(owner)) is None:
+            if standby is not None and (last_commit := standby.wait(owner, may_reopen=self._is_incremental)) is None:
+                has_waited = True
                 continue
             owner = os.urandom(8).hex()
             if (claim := shared.transact(partial(self._claim, shared, owner, last_commit))) is None:
@@ -206,7 +219,7 @@ class NamedJobRunner:
             shared.outbox_bytes[sink] = int(size)
         shared.types = JobTypes(self._route, partial(fetch_columns, self._core))
         shared.types.load(tx, job.id)
-        claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)
+        claim = Claim(job, owner, job.ledger.sent, position, bool(is_read) and not self._is_incremental, job.form)
         shared.ackable = ackable_position(shared, claim)
         return claim
 
@@ -219,7 +232,9 @@ class NamedJobRunner:
             list(journal_sinks.values()),
             [i for i in range(len(sinks)) if i not in journal_sinks],
         )
-        context = JobContext(job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id)
+        context = JobContext(
+            job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id, source=self._spec.source
+        )
         sink_context = context._replace(is_sink=True, check_owner=shared.check_owner)
         with ExitStack() as stack:
             for sink in claim.journal_sinks:
@@ -237,6 +252,9 @@ class NamedJobRunner:
         if shared.late_error is not None:
             raise shared.late_error
         ended = shared.transact(partial(self._record_finish, claim))
+        if self._is_incremental and ended.state == "finished":
+            last_run = shared.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
+            logging.getLogger("palm.client.progress").info("job %r: %s", job.name, last_run)
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
             shared.warn(
                 f"none of its {claim.sent} messages had a result, so no rows were written, and an output file may now "
@@ -248,6 +266,8 @@ class NamedJobRunner:
         _record_end(claim, "finished", "", tx)
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         assert job is not None, "the job has just been updated"
+        if self._is_incremental and job.state == "finished":
+            incremental.record_finish(tx, job.id, claim.owner)
         return job
 
     def _commit_until_drained(self, shared: SharedState, claim: Claim, reader: Reader) -> None:
@@ -301,8 +321,15 @@ class NamedJobRunner:
 
 
 def _has_iterator(source: Source) -> bool:
-    parts = source.sources.values() if isinstance(source, Merge) else [source]
-    return any(isinstance(part, IterableSource) for part in parts)
+    return any(isinstance(part, IterableSource) for part in _parts_of(source))
+
+
+def _reads_files(source: Source) -> bool:
+    return any(isinstance(part, FileConnector | SplitSource) for part in _parts_of(source))
+
+
+def _parts_of(source: Source) -> list[Source]:
+    return list(source.sources.values()) if isinstance(source, Merge) else [source]
 
 
 def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) -> None:
@@ -311,6 +338,9 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
     """
     context = SenderContext(shared, job.id, route, spec.options, spec.source)
     instances = context.find_instances()
+    shared.is_incremental = incremental.is_incremental(spec.source)
+    if shared.is_incremental:
+        incremental.check_route(route, instances)
     if isinstance(spec.source, SplitSource):
         spec.source.start(context, spec.options, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]

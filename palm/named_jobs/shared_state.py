@@ -54,6 +54,8 @@ class UnsavedInputs:
     """The message ids that the source supplied, by sequence number."""
     records: dict[int, Record] = field(default_factory=dict)
     unreadable: dict[int, str] = field(default_factory=dict)
+    writes: list[Callable[[Transaction], None]] = field(default_factory=list)
+    """The source's own records, which must be stored together with its position."""
     position: Any = None
     is_last: bool = False
 
@@ -117,6 +119,8 @@ class SharedState:
         """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
         self.is_stateful = False
         """Whether the route has a keyed or windowed stage, whose later results supersede its earlier ones."""
+        self.is_incremental = False
+        """Whether the source may have more records in a later run."""
         self.has_set_aside = False
         """Whether a stream has ever set a result aside that a retry may bring back. See `palm.named_jobs.ranks`."""
         self.types = JobTypes()

@@ -32,16 +32,18 @@ class Standby:
         """The job's token, once it has been seen."""
         self._core, self._name, self._check = core, name, check
 
-    def wait(self, own_claim: str) -> int | None:
+    def wait(self, own_claim: str, *, may_reopen: bool) -> int | None:
         """Wait until the job is new, stopped, silent or has the owner `own_claim`. Returns its commit number, on which
         the claim must depend, or None if it is finished. Raises JobTakenOver if it has been deleted.
+
+        With `may_reopen`, a job that had finished before the wait counts as stopped.
         """
         last_commit, silent_polls = None, 0
         while True:
             self._check()
             state, commit, owner = self._poll()
             if state == "finished":
-                return None
+                return commit if may_reopen and last_commit is None else None
             silent_polls = silent_polls + 1 if commit is not None and commit == last_commit else 0
             if state == "stopped" or owner == own_claim or silent_polls >= SILENT_POLLS:
                 return commit

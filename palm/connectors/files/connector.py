@@ -10,11 +10,12 @@ from typing import Any, ClassVar, Mapping, Sequence
 
 from palm.connectors.files.file_sink import FileSink
 from palm.connectors.files.file_source import FileSource
-from palm.connectors.files.locations import Location, absolute_url, error_text, without_secrets
+from palm.connectors.files.incremental_source import IncrementalSource
+from palm.connectors.files.locations import FileInfo, Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError
-from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink
+from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import Field
 
@@ -170,6 +171,7 @@ class Files(FileConnector):
         self._storage_options = dict(storage_options or {})
         self._types = JobTypes()
         self._sinks: Sequence[Sink] = ()
+        self._palm_journal: SourceJournal | None = None
         self._source: FileSource | None = None
         self._sink: FileSink | None = None
 
@@ -183,6 +185,11 @@ class Files(FileConnector):
     def is_one_file(self) -> bool:
         """Internal: whether this sink writes all results to a single file. Two jobs cannot share such a sink."""
         return "{id}" not in self._url
+
+    @property
+    def replaces_folder(self) -> bool:
+        """Internal: whether this sink deletes the files of earlier jobs when its job finishes."""
+        return self._palm_write_options.replace and not self.is_one_file
 
     def __repr__(self) -> str:
         return self.describe()
@@ -205,6 +212,7 @@ class Files(FileConnector):
         """Internal: prepare for a run of the job. A sink checks its output path."""
         self._types, self._sinks = job.types or JobTypes(), job.sinks
         _check_role(self, is_sink=job.is_sink)
+        self._palm_journal = job.source_journal
         if job.is_sink:
             if self._is_directory or self._options.chunk:
                 raise BadRequest(
@@ -217,13 +225,12 @@ class Files(FileConnector):
         """Internal: close the file that is being read, if any."""
         if self._source is not None:
             self._source.close()
-        self._source = self._sink = None
+        self._source = self._sink = self._palm_journal = None
 
     def read(self, position: Any) -> Batch | None:
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
-            location = FilesInternals(self).locate_input()
-            self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
+            self._source = _open_source(self)
         return self._source.read(position)
 
     @property
@@ -303,6 +310,26 @@ class FilesInternals:
         location = self._files._locate(is_output=False)
         self._files._check_sinks(location)
         return location
+
+    def list_input(self) -> tuple[Location, list[FileInfo]]:
+        """Like `locate_input`, but also return the files, from the same listing as the check."""
+        location = self._files._locate(is_output=False)
+        try:
+            listing = location.matches()
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
+        self._files._check_sinks(location)
+        return location, listing
+
+
+def _open_source(files: Files) -> FileSource:
+    internals, hinted_fields = FilesInternals(files), cache(files._hinted_fields)
+    if not files._palm_is_incremental:
+        return FileSource(internals.locate_input(), files._options, files._types, hinted_fields)
+    if files._palm_journal is None:
+        raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
+    location, listing = internals.list_input()
+    return IncrementalSource(location, files._options, files._types, hinted_fields, listing, files._palm_journal)
 
 
 def _check_role(files: Files, *, is_sink: bool) -> None:

@@ -41,7 +41,7 @@ BATCH_BYTES = 4 << 20
 _NO_MORE_FILES = "last"
 
 
-class _Position(msgspec.Struct):
+class Position(msgspec.Struct):
     """An offset in one file, and a summary of the files that were read before it.
 
     Attributes:
@@ -85,7 +85,7 @@ class FileSource:
         self._files: list[FileInfo] = []
         self._next_file = 0
         """The index of the next file to open."""
-        self._current = _Position()
+        self._current = Position()
         self._returned_position: Any = ()
         """The position that `read` last returned. If `read` is called with a different position, the source lists and
         opens the files again.
@@ -246,24 +246,17 @@ class FileSource:
         return True
 
     def _version(self, file: FileInfo) -> str:
-        return f"{file.size} {file.changed_at}{file.etag} {zlib.crc32(ascii(self._options).encode())}"
+        return f"{content_version(file)} {zlib.crc32(ascii(self._options).encode())}"
 
     def _restore(self, position: Any) -> Batch | None:
         """List the files and seek to `position`. If the file that `position` points into has been deleted, return a
         batch with one `Unreadable` record that reports the deletion.
         """
-        self._current, self._reader = _Position(), None
+        self._current, self._reader = Position(), None
         self._files = files = self._location.matches()
-        saved = _Position(**position or {})
-        if not files and (missing := self._location.missing_parent(saved.file)):
-            raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
-        if not files and position is None:
-            raise ConnectorError(f"no file matches {self._location.url}")
-        if not files and saved.mark != _NO_MORE_FILES and self._location.is_in_empty_directory():
-            raise ConnectorError(
-                f"the job has read {self._location.url} only up to {saved.file}, and the directory is now empty: mount "
-                "its volume, or if the files were removed on purpose, create an empty file _SUCCESS in it"
-            )
+        saved = Position(**position or {})
+        if not files:
+            self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == _NO_MORE_FILES)
         self._partitions = Partitions([file.name for file in files])
         if self._location.is_http:
             saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
@@ -285,7 +278,19 @@ class FileSource:
             return Batch([removed], self._position())
         return None
 
-    def _check_earlier(self, earlier: list[FileInfo], saved: _Position) -> None:
+    def _check_empty_listing(self, saved: Position, *, is_new: bool, is_done: bool) -> None:
+        """Raise ConnectorError if a wrong path or a missing volume is the likely reason why no file matches."""
+        if missing := self._location.missing_parent(saved.file):
+            raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
+        if is_new:
+            raise ConnectorError(f"no file matches {self._location.url}")
+        if not is_done and self._location.is_in_empty_directory():
+            raise ConnectorError(
+                f"the job has read {self._location.url} only up to {saved.file}, and the directory is now empty: mount "
+                "its volume, or if the files were removed on purpose, create an empty file _SUCCESS in it"
+            )
+
+    def _check_earlier(self, earlier: list[FileInfo], saved: Position) -> None:
         if _files_checksum(earlier) == saved.earlier_checksum:
             return
         newer = [file.name for file in earlier if file.changed_at > saved.listed_at]
@@ -295,7 +300,7 @@ class FileSource:
                 f"read up to {saved.file}: undo that, or give new files names that sort later"
             )
 
-    def _continue_file(self, saved: _Position) -> None:
+    def _continue_file(self, saved: Position) -> None:
         is_unchanged = saved.version == self._version(self._files[self._next_file])
         if is_unchanged and saved.is_at_end:
             self._next_file += 1
@@ -313,13 +318,17 @@ class FileSource:
         if self._format == "whole" and saved.records:
             self._current.is_at_end = True
 
-    def _skip_to(self, saved: _Position) -> bool:
+    def _skip_to(self, saved: Position) -> bool:
         """Skip the records that an earlier run has read, and return whether they are the same."""
-        while self._current.records < saved.records and not self._current.is_at_end:
-            self._read_records(min(saved.records - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        json_rows = parquet_checksum.json_rows_in(saved.checksum, saved.records)
+        while self._current.records < json_rows and not self._current.is_at_end:
+            self._read_records(min(json_rows - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        reader = self._reader
+        while self._current.records < saved.records and not self._current.is_at_end and isinstance(reader, ParquetRows):
+            self._read_parquet_chunk(reader, BATCH_RECORDS, saved.records)
         return (self._current.records, self._current.checksum) == (saved.records, saved.checksum)
 
-    def _matches_without_hints(self, saved: _Position) -> bool:
+    def _matches_without_hints(self, saved: Position) -> bool:
         """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""
         self._next_file -= 1
         self._open_next(use_hints=False)
@@ -328,6 +337,11 @@ class FileSource:
         self._open_next()
         self._skip_to(saved)
         return is_same
+
+
+def content_version(file: FileInfo) -> str:
+    """Return the part of a position's version that does not depend on the options."""
+    return f"{file.size} {file.changed_at}{file.etag}"
 
 
 def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:

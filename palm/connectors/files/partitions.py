@@ -22,11 +22,16 @@ _NULL = "__HIVE_DEFAULT_PARTITION__"
 class Partitions:
     """The partition columns of a list of files. Except in CSV files, a column whose values are all plain integers has
     the type int.
+
+    Attributes:
+        columns: The columns that have a value in any of the files.
+        text_columns: The columns that are text.
     """
 
     def __init__(self, names: Sequence[str], text_columns: Iterable[str] = ()) -> None:
         """`text_columns` are those that other files have shown to be text."""
         cells = {cell for name in names for cell in _cells_in(name).items()}
+        self.columns = {column for column, cell in cells if cell is not None}
         self.text_columns = {column for column, cell in cells if cell is not None and not _INTEGER.fullmatch(cell)}
         self.text_columns.update(text_columns)
 
@@ -38,7 +43,9 @@ class Partitions:
             return {}
         columns: dict[str, Any] = {}
         for column, cell in _cells_in(name).items():
-            field = Field("string" if format == "csv" or column in self.text_columns else "int64", True)
+            # An incremental job keeps a column's type even if a later folder does not fit. "007" must not become 7.
+            is_text = format == "csv" or column in self.text_columns or not _INTEGER.fullmatch(cell or "0")
+            field = Field("string" if is_text else "int64", True)
             if column in options.types:
                 field = Field(type_of_hint(options.types[column]), True)
             elif (hinted := hinted_fields().get(column)) and hinted.type:

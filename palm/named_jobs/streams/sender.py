@@ -22,6 +22,7 @@ from typing import Any, Sequence
 from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, MessageFailed, PalmError
+from palm.named_jobs.incremental import stage_refusal
 from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.ranks import RANKS_PER_COMMIT, Ranks, has_ranks
 from palm.named_jobs.records import NumberedIds
@@ -398,6 +399,8 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
         if start < index:
             stages.append(StatelessStages(job, start, slice_route(route, start, index)))
         description = _fetch_description(job, index)
+        if description.timers is not None and job.shared.is_incremental:
+            raise stage_refusal(route[index], "TimedServer")
         if description.timers is not None:
             stages.append(timed := TimedStage(job, index, description, reads_source=reads_source))
             reads_source &= not timed.has_time

@@ -1,0 +1,132 @@
+"""The runs of an incremental job, which reads its source again each time that it is started.
+
+Such a job has one ledger and one series of sequence numbers for life. Whenever it finishes, it stores its totals beside
+those of the finish before. The difference is what the run has added, including any attempts that were interrupted.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Sequence
+
+import msgspec
+
+from palm.core.kinds import kind_named
+from palm.core.message import Instance
+from palm.core.route import Route, Stage
+from palm.errors import BadRequest, UnreadableRecord
+from palm.messaging.jobs.message_outcomes import Outcome
+from palm.named_jobs.connector import Connector, FileConnector, Sink
+from palm.named_jobs.records import pack
+from palm.named_jobs.streams.tables import StateTable
+from palm.ports.journal import Transaction
+
+RUNS_STAGE, FINISHED_FILES_STAGE = -110, -111
+"""Stage numbers for the job's own records, like those in `palm.named_jobs.job_types`."""
+
+_RUNS_KEY = (0, b"")
+
+
+class LastRun(NamedTuple):
+    """The difference between the last two finishes of an incremental job.
+
+    Attributes:
+        first_sequence: The sequence number of the run's first new message.
+        has_retried: Whether the older failures have been sent again.
+    """
+
+    files: int
+    rows: int
+    first_sequence: int
+    has_retried: bool
+
+    def __str__(self) -> str:
+        return f"this run added {_counted(self.files, 'file')} and {_counted(self.rows, 'row')}"
+
+    def includes(self, failure: Outcome) -> bool:
+        """Whether a failure has happened in this run."""
+        if failure.sequence is not None and failure.sequence >= self.first_sequence:
+            return True
+        return self.has_retried and not isinstance(failure.error, UnreadableRecord)  # which is never retried
+
+
+class _Totals(msgspec.Struct):
+    files: int = 0
+    rows: int = 0
+    sent: int = 0
+    retries: int = 0
+
+
+class _Runs(msgspec.Struct):
+    """The counts so far, and the totals at the last two finishes. `finisher` is the claim that has finished last."""
+
+    files: int = 0
+    rows: int = 0
+    last: _Totals = msgspec.field(default_factory=_Totals)
+    before_last: _Totals = msgspec.field(default_factory=_Totals)
+    finisher: str = ""
+
+
+def is_incremental(source: object) -> bool:
+    return isinstance(source, Connector) and source._palm_is_incremental
+
+
+def check_sinks(sinks: Sequence[Sink]) -> None:
+    """Raise BadRequest unless every run can add to the sinks."""
+    for sink in sinks:
+        if isinstance(sink, FileConnector) and getattr(sink, "is_one_file", False):
+            raise BadRequest(
+                f"an incremental job cannot add to the single file {sink.describe()}: "
+                "write to a folder, as in 'out/{id}.parquet'"
+            )
+
+
+def check_route(route: Route, instances: Sequence[Instance]) -> None:
+    """Raise BadRequest for a reduction or a window. Timers show only in a stage's description."""
+    for stage, instance in zip(route, instances, strict=True):
+        if kind_named(instance.kind).reduces or instance.kind == "WindowedServer":
+            raise stage_refusal(stage, instance.class_name)
+
+
+def stage_refusal(stage: Stage, class_name: str) -> BadRequest:
+    """Return the error for a stage that would take the end of a run for the end of the input."""
+    return BadRequest(
+        f"an incremental job cannot use {stage}, because a {class_name} needs to know where the input ends: "
+        "use a KeyedServer for running totals, or omit incremental=True"
+    )
+
+
+def count_added(tx: Transaction, job: int, *, files: int = 0, rows: int = 0) -> None:
+    """Add to the job's counts. This is not idempotent, so it must be part of one of the job's commits."""
+    runs = _load(tx, job)
+    runs.files += files
+    runs.rows += rows
+    _save(tx, job, runs)
+
+
+def record_finish(tx: Transaction, job: int, owner: str) -> None:
+    """End a run, unless the claim `owner` has done so already."""
+    runs = _load(tx, job)
+    if runs.finisher != owner:
+        [(sent, retries)] = tx.execute("SELECT sent, retries FROM palm_jobs WHERE id = ?", [job])
+        runs.before_last, runs.last = runs.last, _Totals(runs.files, runs.rows, sent, retries)
+        runs.finisher = owner
+        _save(tx, job, runs)
+
+
+def load_last_run(tx: Transaction, job: int) -> LastRun:
+    runs = _load(tx, job)
+    start, end = runs.before_last, runs.last
+    return LastRun(end.files - start.files, end.rows - start.rows, start.sent, end.retries > start.retries)
+
+
+def _load(tx: Transaction, job: int) -> _Runs:
+    stored = StateTable(job, RUNS_STAGE).get(tx, _RUNS_KEY)
+    return _Runs() if stored is None else msgspec.msgpack.decode(stored, type=_Runs)
+
+
+def _save(tx: Transaction, job: int, runs: _Runs) -> None:
+    StateTable(job, RUNS_STAGE).save(tx, [(*_RUNS_KEY, pack(runs))])
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
