@@ -3,7 +3,8 @@
 Every result names the process that computed it. Flag files in the folder `JOB_FOLDER` control the run:
 
 - `slow rows`: the rows from `SLOW_FROM` on are slow, and create the file `reached`;
-- `held key`: the key of customer 0 does not finish;
+- `held keys`: a worker finishes only `HELD_FROM` keys;
+- `large`: the tables of the map-reduce are so large that 0.7.0 merges them in two splits;
 - `repaired`: no order is refused;
 - `crash`: the client exits before it publishes a file.
 """
@@ -13,6 +14,7 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 
 import palm
@@ -20,6 +22,8 @@ import palm
 ROWS, CUSTOMERS = 3000, 500
 SLOW_FROM = 1000
 """The first row that can be slow."""
+HELD_FROM = 400
+"""The number of keys that a worker finishes before it can be held."""
 CRASHED = 7
 """The exit status of a client that has crashed before publishing a file."""
 
@@ -37,6 +41,12 @@ class Invoice:
     note: str
     euros: float
     pid: int
+
+
+@dataclass
+class Total:
+    customer: int
+    orders: str
 
 
 def is_refused(id: int) -> bool:
@@ -61,16 +71,21 @@ class Billing(palm.RegisteredServer):
         return Invoice(order.id, order.note, order.cents / 100, os.getpid())
 
 
-def finish(customer: int, orders: str) -> dict:
-    while customer == 0 and flag("held key").exists():
+finished_keys = count()
+
+
+def finish(customer: int, orders: str) -> Total:
+    is_held = next(finished_keys) >= HELD_FROM
+    while is_held and flag("held keys").exists():
         time.sleep(0.02)
-    return {"customer": customer, "orders": orders}
+    return Total(customer, orders)
 
 
 class Totals(palm.MapReduceServer):
     def map(self, order: Order) -> Iterator[tuple[int, str]]:
         check(order)
-        yield order.id % CUSTOMERS, f"{order.id}:{os.getpid()}".ljust(120)  # enough bytes for two workers to merge
+        padding = " " * 3000 if flag("large").exists() else ""
+        yield order.id % CUSTOMERS, f"{order.id}:{os.getpid()}{padding}"
 
     @palm.function(finish=finish)
     def run(self, earlier: str, later: str) -> str:

@@ -78,7 +78,7 @@ class Job:
         assert worker.wait(WAIT_S) == 0, worker.output
 
     def set_flags(self, *flags: str) -> None:
-        for flag in ("slow rows", "held key", "crash", "repaired", "reached"):
+        for flag in ("slow rows", "held keys", "large", "crash", "repaired", "reached"):
             (self.folder / flag).unlink(missing_ok=True)
         for flag in flags:
             (self.folder / flag).touch()
@@ -167,20 +167,18 @@ def test_map_reduce_that_the_release_began_keeps_its_tables(job: Job) -> None:
 
 
 def test_map_reduce_that_the_release_began_to_merge_writes_each_key_once(job: Job) -> None:
-    """One worker has merged its keys, whose files are unpublished, and the other has not."""
-    job.set_flags("held key", "crash")
-    old_workers = [job.serve("old", "Totals") for _ in range(2)]
-    old_client = job.start("old", FOLDERS)
+    """Half of the keys have been merged, and their files are unpublished."""
+    job.set_flags("large", "held keys", "crash")
+    old_worker, old_client = job.serve("old", "Totals"), job.start("old", FOLDERS)
     assert old_client.wait(WAIT_S) == direct_job.CRASHED, old_client.output
-    for worker in old_workers:
-        worker.kill()
+    old_worker.kill()
 
     job.set_flags()
     job.serve("new", "Totals")
     job.finish("new", FOLDERS)
 
     job.check_ending()
-    assert set(job.check_totals()) <= {worker.pid for worker in old_workers}
+    assert set(job.check_totals()) == {old_worker.pid}
 
 
 @pytest.mark.parametrize("server", ["Billing", "Totals"])
