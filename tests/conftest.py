@@ -1,4 +1,4 @@
-"""Settings for all tests, their distribution among pytest-xdist's workers, and a report of their CPU time.
+"""Settings for all tests, their plugins, and their distribution among pytest-xdist's workers.
 
 Dead letters and the default journal go to temporary folders instead of the user's state directory.
 `tests.support.hypothesis_profiles` has the settings of Hypothesis.
@@ -14,21 +14,16 @@ import re
 import shlex
 import signal
 import sys
-import threading
 import time
-from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import FunctionType, ModuleType
 
-import psutil
 import pytest
-import pytest_timeout
 
 from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
-from tests.support import hypothesis_profiles, rare_states, tools
-from tests.support.forked import fork_servers
+from tests.support import few_examples, hypothesis_profiles, rare_states, selections, times, tools
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
     pgbouncer_url,
@@ -39,10 +34,10 @@ from tests.support.services import (  # noqa: F401  # fixtures
 )
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(hypothesis_profiles)
-    config.pluginmanager.register(tools)
-    config.pluginmanager.register(rare_states)
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Register the plugins here, so that they can add options."""
+    for plugin in (few_examples, hypothesis_profiles, rare_states, selections, times, tools):
+        pluginmanager.register(plugin)
 
 
 def pytest_sessionstart() -> None:
@@ -169,7 +164,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, object, object]:
-    mark_representatives(items)  # before `-m` selects by marks
     result = yield
     if hasattr(config, "workerinput"):
         from tests.support.scheduling import start_order
@@ -178,78 +172,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     return result
 
 
-def mark_representatives(items: list[pytest.Item]) -> None:
-    """Mark the first case of each file whose tests are all `long`, unless the file names its own representatives."""
-    covered = {item.path for item in items if not item.get_closest_marker("long")}
-    covered |= {item.path for item in items if item.get_closest_marker("representative")}
-    for item in items:
-        if item.path not in covered:
-            item.add_marker(pytest.mark.representative)
-            covered.add(item.path)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool | None:
-    """Abort a worker that hangs, so that faulthandler shows its stacks. pytest-xdist discards pytest-timeout's."""
-    if not hasattr(item.config, "workerinput"):
-        return None
-    timer = threading.Timer(settings.timeout, os.abort)
-    timer.start()
-    item.cancel_timeout = lambda: (timer.cancel(), timer.join())  # pytest-timeout calls this
-    return True
-
-
-REPORT_THRESHOLD_S = 60.0
-"""A run that takes more CPU time than this reports where the time went."""
-
-
-def cpu_s() -> float:
-    """Return the CPU time of this process, its finished children, and its fork server's children."""
-    servers = [psutil.Process(server.pid) for server in fork_servers.values()]
-    return sum(os.times()[:4]) + sum(sum(server.cpu_times()[:4]) for server in servers)
-
-
-_CPU_S_AT_SETUP = pytest.StashKey[float]()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
-    item.stash[_CPU_S_AT_SETUP] = cpu_s()
-    return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Attach the test's CPU time to its last report. A file's last test also pays for the processes of its fixtures."""
-    report = yield
-    if report.when == "teardown":
-        report.user_properties.append(("cpu_s", cpu_s() - item.stash[_CPU_S_AT_SETUP]))
-    return report
-
-
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    report_cpu_time(terminalreporter)
-    report_how_to_repeat(terminalreporter)
-
-
-def report_how_to_repeat(terminalreporter: pytest.TerminalReporter) -> None:
     """Print a command for each test that failed with a seed other than CI's."""
     seed = terminalreporter.config.getoption("hypothesis_seed", None)
     sizes = [f"{name}={os.environ[name]}" for name in ("PALM_ALL_EXAMPLES", "PALM_SYSTEM_CASES") if name in os.environ]
     for report in terminalreporter.getreports("failed") if seed is not None else ():
         command = shlex.join([*sizes, "pytest", f"--hypothesis-seed={seed}", "--timeout=0", report.nodeid])
         terminalreporter.write_line(f"to repeat: {command}")
-
-
-def report_cpu_time(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the files and tests with the most CPU time, which limits a run on two cores more than waiting does."""
-    tests, files = Counter[str](), Counter[str]()
-    for report in (report for reports in terminalreporter.stats.values() for report in reports):
-        if isinstance(report, pytest.TestReport):
-            seconds = dict(report.user_properties).get("cpu_s", 0.0)
-            tests[report.nodeid] += seconds
-            files[report.nodeid.partition("::")[0]] += seconds
-    if tests.total() > REPORT_THRESHOLD_S:
-        terminalreporter.section(f"{tests.total():.0f} s of CPU time")
-        for name, seconds in [*files.most_common(40), *tests.most_common(40)]:
-            terminalreporter.write_line(f"{seconds:6.1f} s  {name}")

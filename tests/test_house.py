@@ -82,6 +82,7 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", *command], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.short
 def test_imports_respect_the_layers() -> None:
     """Every contract of import-linter in pyproject.toml holds."""
     # Use a subprocess, because import-linter reconfigures logging and disables all existing loggers.
@@ -118,6 +119,7 @@ def test_sans_io_packages_import_only_the_random_type() -> None:
     assert wrong == []
 
 
+@pytest.mark.short
 def test_ruff_is_clean() -> None:
     """Neither the linter, with the banned APIs in pyproject.toml, nor the formatter finds anything."""
     checked = run("ruff", "check", "--output-format=concise", ".")
@@ -126,6 +128,7 @@ def test_ruff_is_clean() -> None:
     assert formatted.returncode == 0, formatted.stdout
 
 
+@pytest.mark.timeout(900)  # a new checkout has no cache
 def test_types_are_strict() -> None:
     """`mypy --strict` passes, and no name is used that macOS lacks."""
     checked = run_mypy()

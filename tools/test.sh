@@ -1,7 +1,18 @@
 #!/usr/bin/env bash
-# Install PALM in .venv and run its tests. Arguments are passed to pytest.
+# Install PALM in .venv and run a selection of its tests:
+#
+#   --short  a sample of every package, and every model with few examples (the default without arguments)
+#   --rest   the tests that --short leaves out, and every model with all its examples
+#   --all    both in one run: all tests that are not marked `long`
+#
+# Further arguments are passed to pytest. Without a selection they are its only ones, as in `tools/test.sh tests/core`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+[ $# -gt 0 ] || set -- --short
+selection=
+case $1 in
+  --short | --rest | --all) selection=$1 && shift ;;
+esac
 [ -x .venv/bin/pip ] || {
   python3 -m compileall -q palm tests/support & # on the core that the installation leaves idle
   bash tools/make_venv.sh --constraint requirements.lock uv
@@ -16,11 +27,15 @@ pip=(.venv/bin/pip install --quiet --disable-pip-version-check)
 locked=(--requirement requirements.lock --editable '.[dev]')
 .venv/bin/uv pip install --quiet --python .venv --build-constraint requirements.lock "${locked[@]}" 2>/dev/null ||
   "${pip[@]}" "${locked[@]}"
-# By default, run five workers on two cores, since many tests wait for processes, leases and timeouts. Tests marked
-# `long` are left to `nox -s long`. The two plugins would slow down every test, and none here needs them. Any arguments
-# replace these defaults.
-if [ $# -eq 0 ]; then
-  set -- --numprocesses=5 -m "not long" -p no:anyio -p no:django
+# Five workers suit two cores, since many tests wait for processes, leases and timeouts. The two plugins would slow down
+# every test, and none here needs them.
+shared=(--quiet --numprocesses=5 -p no:anyio -p no:django)
+case $selection in
+  --short) set -- "${shared[@]}" -m short --few-examples "$@" ;;
+  --rest) set -- "${shared[@]}" -m "not long and (model or not short)" "$@" ;;
+  --all) set -- "${shared[@]}" -m "not long" "$@" ;;
+esac
+if [[ $selection = --rest || $selection = --all ]]; then
   # mypy is the longest single step in a new checkout, so fill its cache from the start.
   .venv/bin/python -c 'from tests.support.type_check import run_mypy; run_mypy()' &
 fi

@@ -22,11 +22,12 @@ jobs:
     container:
       image: python:3.11-slim-bookworm
       options: --init
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       # With CI set, a test fails if its tool is missing.
       - run: env -u CI bash tools/test.sh
+      - run: env -u CI bash tools/test.sh --rest
 
   all-tools:
     name: ${{ matrix.command || 'tests with all tools' }}
@@ -45,7 +46,7 @@ jobs:
       # The tests create network namespaces and start a container engine, whose data cannot be on an overlay.
       options: --init --privileged --shm-size=6g
       volumes: [/var/lib/docker]
-    timeout-minutes: ${{ matrix.command && 300 || 60 }}
+    timeout-minutes: ${{ matrix.command && 300 || 90 }}
     steps:
       - name: Install git, without which the checkout has no history
         run: |

@@ -35,6 +35,7 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
+@pytest.mark.model
 def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     variables = {"PYTHONPATH": str(ROOT), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = reaches\n")
@@ -119,6 +120,7 @@ ON_BOTH_DATABASES = "only_if_its_transaction_commits or unique_task or journal_c
     ],
     ids=["postgresql", "sqlite3-sample", "postgresql-slow", "sqlite3"],
 )
+@pytest.mark.timeout(900)  # each case runs a suite of tests in a pytest of its own
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:
     database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": str(tmp_path / "shop.db")}
     if vendor == "postgresql":

@@ -38,8 +38,10 @@ def pytest_sessionstart() -> None:
 
 
 def nested_pytest_options(config: pytest.Config) -> list[str]:
-    """Return the options that give another pytest process these settings and this run's seed."""
+    """Return the options that give another pytest process these settings, and this run's seed and size."""
     options = ["-p", __name__]
+    if examples.are_few:
+        options += ["-p", "tests.support.few_examples", "--few-examples"]
     if (seed := config.getoption("hypothesis_seed", None)) is not None:
         options += ["-p", "hypothesispytest", f"--hypothesis-seed={seed}"]
     return options

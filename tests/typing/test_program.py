@@ -15,6 +15,7 @@ PROGRAM = Path(__file__).with_name("program.py")
 WRONG = {number for number, line in enumerate(PROGRAM.read_text().splitlines(), 1) if line.endswith("# wrong")}
 
 
+@pytest.mark.timeout(900)  # in a new checkout, it waits until mypy has analysed all of PALM
 def test_mypy_reports_exactly_the_marked_lines() -> None:
     """A comment in the program turns on mypy's warning for unreachable code, so no branch may be unreachable."""
     ended = run_mypy("--output=json", str(PROGRAM))

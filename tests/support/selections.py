@@ -1,0 +1,52 @@
+"""A pytest plugin that adds the marks by which `tools/test.sh` and CI select tests.
+
+The short selection has every model, all tests in `UNIT_TESTS`, and a sample of every other file. That sample is the
+tests that the file marks as `short`, or else its first one. A new file therefore needs no entry here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+import pytest
+
+from tests.support.few_examples import is_model
+
+UNIT_TESTS = tuple(f"tests/{name}/" for name in ("core", "fake_etcd", "messaging", "payloads", "runtime", "wire"))
+"""The folders whose tests usually take milliseconds."""
+
+NOT_SAMPLED = ("tests/browser/", "tests/hosts/", "tests/languages/", "tests/typing/")
+"""The folders in which even one test is slow, because it needs a browser, root, a compiler or a type checker."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, object, object]:
+    """Add the marks before `-m` selects by them."""
+    mark_representatives(items)
+    mark_short([item for item in items if not item.get_closest_marker("long")])
+    return (yield)
+
+
+def mark_representatives(items: list[pytest.Item]) -> None:
+    """Mark the first case of each file whose tests are all `long`, unless the file names its own representatives."""
+    covered = {item.path for item in items if not item.get_closest_marker("long")}
+    mark_first_cases([item for item in items if item.path not in covered], "representative")
+
+
+def mark_short(items: list[pytest.Item]) -> None:
+    mark_first_cases([item for item in items if not item.nodeid.startswith(NOT_SAMPLED)], "short")
+    for item in items:
+        if is_model(item):
+            item.add_marker("model")
+            item.add_marker("short")
+        elif item.nodeid.startswith(UNIT_TESTS):
+            item.add_marker("short")
+
+
+def mark_first_cases(items: list[pytest.Item], mark: str) -> None:
+    """Mark the first case of each file in which no test has the mark."""
+    covered = {item.path for item in items if item.get_closest_marker(mark)}
+    for item in items:
+        if item.path not in covered:
+            item.add_marker(mark)
+            covered.add(item.path)
