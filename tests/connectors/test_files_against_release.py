@@ -116,6 +116,8 @@ def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tm
         if isinstance(new, str):
             assert old != right or isinstance(now, str) and before != meant or is_ambiguous(path, types, index, new)
         else:
+            # Limit in docs/sources-and-sinks.md: "Detection can misread a file, such as a single column whose name
+            # contains `|`, so pass `delimiter` if you know it."
             # Limit in docs/api.md: "If nothing in the file suggests decimal commas, `1.250` has a decimal point, except
             # in an `int` column, where it fails."
             assert new in (old, right)

@@ -155,4 +155,7 @@ def joined(parts: list | tuple) -> bytes:
 
 def zipped(slots: list[Slot]) -> Slot:
     failed = [slot for slot in slots if isinstance(slot, Failed)]
+    crashed = [slot for slot in failed if b"WORKER_LOST" in slot.causes]
+    if crashed:  # such a part never arrives, so the message cannot end with the error of an earlier one
+        return crashed[0]
     return failed[0] if failed else joined(slots) if any(slots) else None

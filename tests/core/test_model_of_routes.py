@@ -537,6 +537,7 @@ def test_messages_end_as_in_plain_python(seed: int) -> None:
         pytest.param(322, "none", "order", id="a cancelled message waits in an ordered sink"),
         pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),
         pytest.param(66, "poison", "arrival", id="a suspect waits behind poison at a sink"),
+        pytest.param(10178, "poison", "zip", id="one part of a zip raises, and a later one is poison"),
         pytest.param(96, "poison", "order", id="a suspect waits behind poison before an ordered sink"),
         pytest.param(105, "poison", "reduce", id="a suspect waits behind poison before a reduction"),
     ],
