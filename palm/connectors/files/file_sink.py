@@ -25,8 +25,9 @@ from palm.connectors.files.merge_progress import MergeProgress
 from palm.connectors.files.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.readers import format_of
+from palm.connectors.files.result_tables import has_tables
 from palm.connectors.files.write_options import WriteOptions
-from palm.connectors.files.writers import Opener, encode_lines, write_file
+from palm.connectors.files.writers import Opener, encode_lines, tables_of, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
@@ -108,7 +109,12 @@ class FileSink:
                 for name, payload in zip(names, output.payloads, strict=True):
                     self._write_bytes(name, payload)
                 return
+            if self.format == "parquet" and has_tables(output.payloads):
+                self._write_tables(output)
+                return
             lines = encode_lines(output, self.format)
+            if not lines:  # the results were empty tables
+                return
             self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)
@@ -120,6 +126,24 @@ class FileSink:
                 self._write_bytes(name, self._folder_schema().encode(lines, self._written_files(output.types)))
             else:
                 self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
+
+    def _write_tables(self, output: Output) -> None:
+        from palm.connectors.files.parquet_writer import write_tables  # imports pyarrow
+        from palm.connectors.files.table_parts import write_part
+
+        if not (tables := tables_of(output)):
+            return
+        if self._is_single_file:
+            tables = self._folder_schema().fit(tables, None)
+            with self._location.open_for_writing(
+                f"{self.scratch}/{output.id}.part", self.scratch, compress_as=""
+            ) as file:
+                write_part(file, tables)
+            return
+        tables = self._folder_schema().fit(tables, self._written_files(output.types))
+        name = file_name_for(self._target, f"{self._job.token}-{output.id}")
+        with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
+            write_tables(file, tables[0].schema, tables)
 
     def _warn_of_pairs(self) -> None:
         if self.format in ("csv", "parquet") and self._job.types:
@@ -154,13 +178,13 @@ class FileSink:
     # -- the files that the workers of a direct job have written to the hidden directory ------------------------------
 
     def stored_schema(self) -> bytes | None:
-        return self._folder_schema().load_serialized() if self.is_parquet_folder else None
+        return self._folder_schema().load_serialized() if self.format == "parquet" else None
 
     def adopt_schema(self, schema: bytes) -> bool:
         """See `FolderSchema.adopt`."""
         with self._translate_errors():
             types = self._job.types.result() if self._job.types else None
-            return self._folder_schema().adopt(schema, self._written_files(types))
+            return self._folder_schema().adopt(schema, self._written_files(types) if self.is_parquet_folder else None)
 
     def has_attempt(self, name: str) -> bool:
         with self._translate_errors():
@@ -251,6 +275,11 @@ class FileSink:
             dicts=self._job.types.dict_columns() if self._job.types else (),
         )
         open_file = partial(self._location.open_for_writing, name, self.scratch, compress_as=compress_as)
+        if self.format == "parquet" and (schema := self._folder_schema().load()) is not None:  # it has had tables
+            from palm.connectors.files.table_parts import merge_parts  # imports pyarrow
+
+            merge_parts(open_file, schema, parts, open_existing, types)
+            return
         try:
             with open_file() as file:
                 write(file, may_restart=True)

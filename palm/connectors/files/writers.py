@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
-from itertools import chain, islice
+from dataclasses import replace
+from itertools import chain, groupby, islice
 from typing import Any, BinaryIO, Container, Iterable, Iterator, Sequence
 
 import msgspec
@@ -14,6 +15,7 @@ from palm.connectors.files.line_batches import Opener as Opener
 from palm.connectors.files.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.parquet import read_parquet
 from palm.connectors.files.read_options import Format
+from palm.connectors.files.result_tables import has_tables, is_tabular, lines_of, tables_in
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.row_values import decode_result, recode_row
@@ -45,6 +47,8 @@ def encode_lines(output: Output, format: Format) -> bytes:
         deque(map(_decode_object, payloads), maxlen=0)
         b"".join(payloads).decode()
     except (ValueError, RecursionError):
+        if has_tables(payloads):
+            return _encode_with_tables(output, format)
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
     if format != "parquet" and (foreign := foreign_columns(output.types)):
         columns = {name: (one, None) for name, one in foreign.items()}
@@ -54,6 +58,26 @@ def encode_lines(output: Output, format: Format) -> bytes:
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
         return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
     return b"\n".join([*payloads, b""])
+
+
+def _encode_with_tables(output: Output, format: Format) -> bytes:
+    pieces = []
+    for are_tables, group in groupby(output.payloads, is_tabular):
+        if are_tables:
+            pieces += [lines_of(table, format) for table in tables_in(list(group))]
+        else:
+            pieces.append(encode_lines(replace(output, payloads=list(group)), format))
+    return b"".join(pieces)
+
+
+def tables_of(output: Output) -> list[Any]:
+    """Return results of which some are tables or arrays as Arrow tables, for a Parquet file. None of them is empty."""
+    from palm.connectors.files.parquet_writer import folder_tables  # imports pyarrow
+
+    tables = list(tables_in([payload for payload in output.payloads if is_tabular(payload)]))
+    if others := [payload for payload in output.payloads if not is_tabular(payload)]:
+        tables += folder_tables(None, encode_lines(replace(output, payloads=others), "parquet"), output.types, None)[1]
+    return tables
 
 
 def foreign_columns(types: ColumnType) -> dict[str, ColumnType]:
