@@ -1,0 +1,75 @@
+"""`palm job --incremental` on a real cluster, and what the commands say about a file job."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from palm.cli import job
+from palm.cli.main import main
+from palm.cli.parser import CommandParser
+from tests.connectors.test_command_line import Shell, shell  # noqa: F401  # a fixture
+
+
+@pytest.mark.parametrize("journal", ["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
+def test_each_night_reports_its_own_counts_and_failures(shell: Shell, tmp_path: Path, journal: str, request) -> None:  # noqa: F811
+    if journal == "postgresql":
+        shell.journal = request.getfixturevalue("postgres_url")
+    (inbox := tmp_path / "in").mkdir()
+    command = ("letters.odd", "--name", "odd", "--in", inbox, "--out", tmp_path / "out/{id}.jsonl", "--incremental")
+    (inbox / "m.txt").write_text("2\n3\n")
+    code, _, text = shell.job(*command)
+    assert code == 1 and "this run added 1 file and 2 rows" in text and "(in m.txt, line 2)" in text
+
+    (inbox / "a.txt").write_text("4\n")
+    code, _, text = shell.job(*command)
+    assert code == 0 and "this run added 1 file and 1 row" in text and "3 is odd" not in text
+    assert "sent 3  delivered 2  failed 1" in text
+
+    (inbox / "a.txt").write_text("4\n6\n")
+    code, out, _ = shell.job(*command, "--json")
+    report = json.loads(out)
+    assert (code, report["added"]) == (1, {"files": 0, "rows": 0})
+    assert [(failure["error"], failure["file"]) for failure in report["failures"]] == [("UnreadableRecord", "a.txt")]
+    assert sorted(line for file in tmp_path.glob("out/*.jsonl") for line in file.read_text().split()) == ["2", "4"]
+
+
+def test_failed_row_is_listed_with_its_file_and_line(shell: Shell, tmp_path: Path) -> None:  # noqa: F811
+    (tmp_path / "a.txt").write_text("2\n\n4\n5\n")
+    shell.job("letters.odd", "--name", "odd", "--in", tmp_path / "a.txt")
+    for action in "failures", "show":
+        assert "(in a.txt, line 4)" in shell.jobs(action, "odd")[1]
+    failure = json.loads(shell.jobs("failures", "odd", "--json")[1])
+    assert (failure["file"], failure["line"]) == ("a.txt", 4)
+
+
+def test_direct_job_without_output_warns_and_is_not_done_before_it_has_read(
+    letters, shell: Shell, tmp_path: Path
+) -> None:  # noqa: F811
+    letters.serve("--name", "reader", "--allow-files", str(tmp_path))
+    (tmp_path / "a.txt.gz").write_bytes(b"not gzip")
+    code, _, text = shell.job("reader.odd", "--name", "odd", "--in", tmp_path / "a.txt.gz", "--direct")
+    assert code == 1 and "results are discarded" in text and "a.txt.gz" in text
+    assert "stopped (0%)" in shell.jobs()[1]
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (["--incremental"], "add --name"),
+        (["--name", "a", "--incremental"], "--incremental needs files"),
+        (["--name", "a", "--replace"], "need a folder"),
+        (["--name", "a", "--partition-by", "day", "--table", "days"], "need a folder"),
+    ],
+)
+def test_flag_without_its_files_is_a_usage_error(options: list[str], advice: str, capsys) -> None:
+    assert main(["job", "letters.odd", *options]) == 2
+    assert advice in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("flag", "name"), [("--r", "record"), ("--re", "record"), ("--in", "source")])
+def test_abbreviation_keeps_its_meaning(flag: str, name: str) -> None:
+    job.add_arguments(parser := CommandParser())
+    assert getattr(parser.parse_args(["letters.odd", flag, "file"]), name) == "file"
