@@ -10,11 +10,16 @@ import pytest
 from palm.cli import job
 from palm.cli.main import main
 from palm.cli.parser import CommandParser
-from tests.connectors.test_command_line import Shell, shell  # noqa: F401  # a fixture
+from tests.connectors.test_command_line import Shell
+
+
+@pytest.fixture
+def shell(letters, tmp_path: Path, capsys) -> Shell:
+    return Shell(letters, tmp_path, capsys)
 
 
 @pytest.mark.parametrize("journal", ["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
-def test_each_night_reports_its_own_counts_and_failures(shell: Shell, tmp_path: Path, journal: str, request) -> None:  # noqa: F811
+def test_each_night_reports_its_own_counts_and_failures(shell: Shell, tmp_path: Path, journal: str, request) -> None:
     if journal == "postgresql":
         shell.journal = request.getfixturevalue("postgres_url")
     (inbox := tmp_path / "in").mkdir()
@@ -36,7 +41,7 @@ def test_each_night_reports_its_own_counts_and_failures(shell: Shell, tmp_path: 
     assert sorted(line for file in tmp_path.glob("out/*.jsonl") for line in file.read_text().split()) == ["2", "4"]
 
 
-def test_failed_row_is_listed_with_its_file_and_line(shell: Shell, tmp_path: Path) -> None:  # noqa: F811
+def test_failed_row_is_listed_with_its_file_and_line(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("2\n\n4\n5\n")
     shell.job("letters.odd", "--name", "odd", "--in", tmp_path / "a.txt")
     for action in "failures", "show":
@@ -47,7 +52,7 @@ def test_failed_row_is_listed_with_its_file_and_line(shell: Shell, tmp_path: Pat
 
 def test_direct_job_without_output_warns_and_is_not_done_before_it_has_read(
     letters, shell: Shell, tmp_path: Path
-) -> None:  # noqa: F811
+) -> None:
     letters.serve("--name", "reader", "--allow-files", str(tmp_path))
     (tmp_path / "a.txt.gz").write_bytes(b"not gzip")
     code, _, text = shell.job("reader.odd", "--name", "odd", "--in", tmp_path / "a.txt.gz", "--direct")

@@ -43,7 +43,8 @@ class Files(FileConnector):
             file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
             whole unless it contains JSON Lines.
         chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
-            files with an unknown suffix are split into lines instead of being read whole.
+            files with an unknown suffix are split into lines instead of being read whole. A function whose parameter is
+            a table gets tables instead, of 2,048 rows by default.
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
@@ -95,6 +96,29 @@ class Files(FileConnector):
     fails. A tab-separated file that is valid both ways counts as quoted if it has a doubled quote mark or a fully
     quoted row, or if it quotes only the cells that Excel would. CSV chunks are comma-separated UTF-8 and repeat the
     header.
+
+    **Incremental jobs.** Each run lists the files once, reads those that the job has not read, wherever their names
+    sort, and adds to its sinks. The journal remembers each file for the life of the job. A file may vanish once it has
+    been read, and a renamed file is a new one. A `KeyedServer` continues its state. Reductions, windows, timers and a
+    sink that is a single file are refused. The option cannot be turned on for an existing job.
+
+    A file that has been read is never read again. If its size changes, that counts as one failed message, and if only
+    its time or ETag changes, PALM warns once. To load it again, run a new job with `replace=True`. A file that is
+    partly read when a run stops is continued, unless it is gone or its first records have changed, which also counts as
+    one failure. A column from folder names keeps its first type, but a value that is not an integer stays text.
+
+    The ledger covers all runs. The logger `palm.client.progress` says how many files and rows were added since the last
+    finished run, and `palm job` lists only the failures since then, and exits with 1 only for those.
+
+    **Tables.** If the first function's parameter is a `pyarrow.Table` or a `pandas.DataFrame`, it gets chunks of CSV,
+    JSON Lines and Parquet files as tables. A chunk ends early at about 4 MiB, counts as one message, and has an id such
+    as `a.parquet:1-256`, which names its rows or lines. Columns of Parquet keep their types. Those of CSV are text,
+    apart from `types`, and those of JSON Lines follow from each chunk's values. In a data frame, an integer column with
+    nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is dropped.
+
+    A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
+    the column `value`. Other sinks get their bytes. The first values of a column settle its type in Parquet. A later
+    table is cast if no value changes, and otherwise its chunk fails. NaN is text in CSV, and fails in JSON Lines.
 
     **Cut-off files.** A cut goes unnoticed between the members of a compressed file. In uncompressed text, it goes
     unnoticed if the rest is a valid line, as in an unquoted last cell of CSV. An empty `.gz` file has no records.
@@ -212,7 +236,9 @@ class Files(FileConnector):
         """Internal: prepare for a run of the job. A sink checks its output path."""
         self._types, self._sinks = job.types or JobTypes(), job.sinks
         _check_role(self, is_sink=job.is_sink)
-        self._palm_journal = job.source_journal
+        if job.source_journal is not None:
+            # A client that crashes in the simulator does not close its source, which still refers to the dead run.
+            self._palm_journal, self._source = job.source_journal, None
         if job.is_sink:
             if self._is_directory or self._options.chunk:
                 raise BadRequest(
