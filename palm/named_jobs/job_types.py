@@ -128,7 +128,7 @@ class JobTypes:
 
     def returns_tables(self) -> bool:
         """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""
-        return bool(self._returns) and self._returns <= {"table", "array"}
+        return self._returns == {"table"}
 
     def result(self) -> ColumnType:
         """Return the type of the job's results. Columns that the last function does not declare keep the type that
@@ -303,7 +303,12 @@ def fetch_columns(core: ClientCore, stage: Stage) -> FunctionColumns | None:
         answer = core.run_steps(lambda wake: core.call(wake, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()))
         function = msgspec.json.decode(answer).get("schemas", {}).get(stage.function)
         if function is not None:
-            return msgspec.convert(function.get("columns") or _columns_in_schema(function), FunctionColumns)
+            columns = msgspec.convert(function.get("columns") or _columns_in_schema(function), FunctionColumns)
+            # During an upgrade, the instance that has answered may be one that does not report tables.
+            declared = core.run_steps(core.connect).directory.declared(stage)
+            columns.takes = columns.takes or declared.takes_table
+            columns.returns = columns.returns or "table" * declared.returns_table
+            return columns
     return None
 
 

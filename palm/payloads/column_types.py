@@ -269,7 +269,7 @@ class FunctionColumns(msgspec.Struct):
 
     Attributes:
         takes: The kind of its parameter, if that matters to a source: `arrow` or `pandas` for a table, or `text`.
-        returns: The kind of its result, if that matters to a sink: `table`, `array` or `named tuple`.
+        returns: The kind of its result, if that matters to a sink: `table`, which includes arrays, or `named tuple`.
     """
 
     payload: dict[str, Field] = {}

@@ -34,6 +34,9 @@ class DeclaredTypes(NamedTuple):
 
     `is_optional` is true if the function's return type hint allows None, and `is_none` if it allows nothing else.
     `has_marks` is true if the result is JSON that may have marks (see `palm.payloads.marks`).
+
+    `takes_table` is `arrow` or `pandas` if the argument is a table, and `returns_table` is true for a table or an
+    array. Instances of releases up to 0.7.0 accept and return those too, but do not say so.
     """
 
     argument: StringForm = StringForm.OTHER
@@ -41,12 +44,17 @@ class DeclaredTypes(NamedTuple):
     is_optional: bool = False
     is_none: bool = False
     has_marks: bool = False
+    takes_table: str = ""
+    returns_table: bool = False
 
     def __str__(self) -> str:
-        return f"{self.argument}{self.result}{'?' * self.is_optional}{'!' * self.is_none}{'*' * self.has_marks}"
+        flags = f"{'?' * self.is_optional}{'!' * self.is_none}{'*' * self.has_marks}"
+        tables = f"{_TABLE_LETTERS.get(self.takes_table, '')}{'R' * self.returns_table}"
+        return f"{self.argument}{self.result}{flags}{tables}"
 
 
 UNDECLARED = DeclaredTypes()
+_TABLE_LETTERS = {"arrow": "A", "pandas": "P"}
 
 
 def parse_declared(text: str) -> DeclaredTypes:
@@ -55,7 +63,13 @@ def parse_declared(text: str) -> DeclaredTypes:
     """
     try:
         return DeclaredTypes(
-            StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?", text[3:4] == "!", "*" in text
+            StringForm(text[:1]),
+            StringForm(text[1:2]),
+            text[2:3] == "?",
+            text[3:4] == "!",
+            "*" in text,
+            takes_table=next((library for library, letter in _TABLE_LETTERS.items() if letter in text), ""),
+            returns_table="R" in text,
         )
     except ValueError:
         return UNDECLARED

@@ -21,6 +21,26 @@ _PARQUET_ADVICE = (
 )
 
 
+class UnencodedTable(bytes):
+    """An Arrow table that stands in for its payload within one process, as a chunk of a direct job does.
+
+    Queues take it for bytes, and its length is that of the table. It has no content, so only the decoder of a table
+    may receive it. `encode_table` gives the real payload.
+    """
+
+    table: Any
+    _size_bytes: int
+
+    @classmethod
+    def of(cls, table: Any) -> UnencodedTable:
+        payload = cls()
+        payload.table, payload._size_bytes = table, table.nbytes
+        return payload
+
+    def __len__(self) -> int:
+        return self._size_bytes
+
+
 def is_table(kind: Any) -> bool:
     """Whether the type is `pandas.DataFrame`, a subclass of it, or `pyarrow.Table`."""
     return _is_subclass(kind, "pandas", "DataFrame") or _is_subclass(kind, "pyarrow", "Table")
@@ -51,9 +71,7 @@ def table_codec(kind: type) -> ValueCodec:
         if payload.startswith(b"PAR1"):
             raise BadPayload(_PARQUET_ADVICE)
         try:
-            check_expanded_size(arrow, payload)
-            table = arrow.ipc.open_stream(payload, options=arrow.ipc.IpcReadOptions(use_threads=False)).read_all()
-            table.validate(full=True)  # Arrow trusts offsets, so bad ones would crash the process later
+            table = payload.table if type(payload) is UnencodedTable else _read_stream(arrow, payload)
             return table if kind is arrow.Table else _to_frame(table)
         except BadPayload:
             raise
@@ -61,6 +79,13 @@ def table_codec(kind: type) -> ValueCodec:
             raise BadPayload(f"the payload is not an Arrow IPC stream: {type(error).__name__}: {error}") from error
 
     return ValueCodec(kind.__name__, decode, encode)
+
+
+def _read_stream(arrow: Any, payload: bytes) -> Any:
+    check_expanded_size(arrow, payload)
+    table = arrow.ipc.open_stream(payload, options=arrow.ipc.IpcReadOptions(use_threads=False)).read_all()
+    table.validate(full=True)  # Arrow trusts offsets, so bad ones would crash the process later
+    return table
 
 
 def encode_table(table: Any) -> bytes:

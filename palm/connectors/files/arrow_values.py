@@ -7,35 +7,50 @@ must end at the same row in every process. Import this module only after `import
 from __future__ import annotations
 
 import zlib
-from typing import Any
+from functools import reduce
+from typing import Any, Iterable
 
 import pyarrow.compute
 from pyarrow import types
 
-_OFFSET_BYTES = 4
+_UNSIGNED = {8: pyarrow.uint8(), 16: pyarrow.uint16(), 32: pyarrow.uint32(), 64: pyarrow.uint64()}
+_LARGE_ODD_NUMBER = 0x9E3779B97F4A7C15
 _BINARY = pyarrow.large_binary()
 
 
-def size_of(array: Any) -> int:
-    """Return about how many bytes an array's values take. The size of two arrays is that of their concatenation."""
-    if types.is_dictionary(array.type) and not has_fixed_size(array.type):
-        lengths = pyarrow.compute.binary_length(simplified(array.dictionary)).take(array.indices)
-        return _OFFSET_BYTES * len(array) + _total(lengths)
-    if has_fixed_size(array.type):
-        return len(array) * _width_of(array.type)
+def row_sizes(columns: Iterable[Any]) -> Any:
+    """Return about how many bytes each row takes: an array, or one number if all rows have the same size."""
+    constant, varying = 0, []
+    for sizes in map(_value_sizes, columns):
+        if isinstance(sizes, int):
+            constant += sizes
+        else:
+            varying.append(sizes)
+    return reduce(pyarrow.compute.add, varying, _number(constant)) if varying else constant
+
+
+def _value_sizes(array: Any) -> Any:
+    if _has_fixed_size(array.type):
+        return _width_of(array.type)
+    if types.is_dictionary(array.type):  # decoding it could take any amount of memory
+        return _lengths(pyarrow.compute.binary_length(simplified(array.dictionary)).take(array.indices))
     array = simplified(array)
     if types.is_struct(array.type):
-        return sum(map(size_of, array.flatten()))
-    if types.is_nested(array.type):
-        return _OFFSET_BYTES * len(array) + size_of(array.flatten())
-    if has_fixed_size(array.type):  # the storage of an extension type
-        return size_of(array)
-    return _OFFSET_BYTES * len(array) + _total(pyarrow.compute.binary_length(array))
+        return row_sizes(array.flatten())
+    if _has_fixed_size(array.type):  # the storage of an extension type
+        return _width_of(array.type)
+    if not types.is_nested(array.type):
+        return _lengths(pyarrow.compute.binary_length(array))
+    items = _value_sizes(array.flatten())
+    if isinstance(items, int):
+        return pyarrow.compute.multiply(_lengths(pyarrow.compute.list_value_length(array)), _number(items))
+    totals = _offsets_for(items).take(_offsets_for(_lengths(pyarrow.compute.list_value_length(array))))
+    return pyarrow.compute.subtract(totals[1:], totals[:-1])
 
 
-def has_fixed_size(arrow_type: Any) -> bool:
+def _has_fixed_size(arrow_type: Any) -> bool:
     if types.is_dictionary(arrow_type):
-        return has_fixed_size(arrow_type.value_type)
+        return _has_fixed_size(arrow_type.value_type)
     is_fixed_binary = types.is_fixed_size_binary(arrow_type) or types.is_decimal(arrow_type)
     return bool(types.is_primitive(arrow_type) or types.is_null(arrow_type) or is_fixed_binary)
 
@@ -43,8 +58,13 @@ def has_fixed_size(arrow_type: Any) -> bool:
 def checksum_of(table: Any, checksum: int) -> int:
     """Continue a CRC-32 with the rows of a table. It does not depend on how the rows are divided into tables."""
     for batch in table.to_batches() if table.num_columns else ():
-        rows = _joined([*map(_as_bytes, batch.columns), pyarrow.scalar(b"", _BINARY)])
-        size_bytes = _total(pyarrow.compute.binary_length(rows))
+        # Arithmetic is several times as fast as joining bytes, so the numbers of a row are first mixed into one.
+        numbers = [column for column in batch.columns if _is_number(column.type)]
+        columns = [column for column in batch.columns if not _is_number(column.type)]
+        if numbers:
+            columns.append(reduce(_mixed, numbers, pyarrow.scalar(0, pyarrow.uint64())))
+        rows = _joined([*map(_as_bytes, columns), pyarrow.scalar(b"", _BINARY)])
+        size_bytes = pyarrow.compute.sum(pyarrow.compute.binary_length(rows)).as_py() or 0
         checksum = zlib.crc32(rows.buffers()[2][:size_bytes], checksum)
     return checksum
 
@@ -71,8 +91,30 @@ def _width_of(arrow_type: Any) -> int:
     return 1 if types.is_null(arrow_type) else max(1, int(arrow_type.bit_width) // 8)
 
 
-def _total(numbers: Any) -> int:
-    return pyarrow.compute.sum(numbers).as_py() or 0
+def _number(value: int) -> Any:
+    return pyarrow.scalar(value, pyarrow.int64())
+
+
+def _lengths(lengths: Any) -> Any:
+    lengths = lengths.cast(pyarrow.int64())
+    return lengths.fill_null(0) if lengths.null_count else lengths
+
+
+def _offsets_for(lengths: Any) -> Any:
+    return pyarrow.concat_arrays([pyarrow.repeat(_number(0), 1), pyarrow.compute.cumulative_sum(lengths)])
+
+
+def _is_number(arrow_type: Any) -> bool:
+    return bool(types.is_primitive(arrow_type) and not types.is_null(arrow_type) and arrow_type.bit_width in _UNSIGNED)
+
+
+def _mixed(earlier: Any, column: Any) -> Any:
+    """Combine a column with a hash of the earlier ones. The factor is odd, so no change of one value is lost."""
+    bits = column.view(_UNSIGNED[column.type.bit_width]).cast(pyarrow.uint64())
+    factor = pyarrow.scalar(_LARGE_ODD_NUMBER, pyarrow.uint64())
+    if bits.null_count:
+        bits = bits.fill_null(factor)
+    return pyarrow.compute.add(pyarrow.compute.multiply(earlier, factor), bits)
 
 
 def _as_bytes(array: Any) -> Any:
@@ -81,14 +123,13 @@ def _as_bytes(array: Any) -> Any:
     if types.is_struct(array.type):
         return _joined(list(map(_as_bytes, array.flatten())))
     if types.is_nested(array.type):
-        lengths = pyarrow.compute.list_value_length(array).fill_null(0).cast("int64")
-        offsets = pyarrow.concat_arrays([pyarrow.array([0]), pyarrow.compute.cumulative_sum(lengths)])
+        offsets = _offsets_for(_lengths(pyarrow.compute.list_value_length(array)))
         items = _as_bytes(array.flatten()).fill_null(b"\xff")
         lists = pyarrow.LargeListArray.from_arrays(offsets, items, mask=array.is_null())
         return pyarrow.compute.binary_join(lists, pyarrow.scalar(b",", _BINARY))
     if types.is_null(array.type) or types.is_boolean(array.type):
         array = array.cast("uint8")
-    if has_fixed_size(array.type):
+    if _has_fixed_size(array.type):
         array = array.view(pyarrow.binary(_width_of(array.type)))
     return array.cast(_BINARY)
 

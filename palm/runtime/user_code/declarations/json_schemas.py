@@ -77,23 +77,17 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
 
 
 def _parameter_kind(payload: Hint) -> str:
-    hint = unwrap_hint(remove_from_union(payload.type, types.NoneType))
-    if payload.codec_name is not None:  # whoever chooses a codec knows what arrives
-        return ""
-    if is_table(hint):
-        return library_of(hint)
-    return "text" if hint is str else ""
+    if is_table(payload.required):
+        return library_of(payload.required)
+    return "text" if payload.required is str else ""
 
 
 def _result_kind(result: Hint) -> str:
-    hint = unwrap_hint(remove_from_union(result.type, types.NoneType))
-    if isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields") and is_json(*result):
-        return "named tuple"
-    if result.codec_name is not None:
-        return ""
-    if is_table(hint):
+    hint = result.required
+    if is_table(hint) or is_array(hint):
         return "table"
-    return "array" if is_array(hint) else ""
+    is_named_tuple = isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields")
+    return "named tuple" if is_named_tuple else ""
 
 
 def _field_hints(hint: Any) -> dict[str, Any]:

@@ -1,0 +1,104 @@
+"""The chunks of a Parquet file: where they end, and how a job continues among them. These tests need no cluster."""
+
+from __future__ import annotations
+
+import io
+import os
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from palm import Files
+from palm.connectors.files import chunks
+from palm.connectors.files.arrow_values import checksum_of, row_sizes
+from palm.errors import JobChanged
+from tests.connectors.table_servers import every_type
+from tests.connectors.test_reading_files import read
+
+
+def ids_in(payloads: list[bytes]) -> list[list[int]]:
+    return [pq.ParquetFile(io.BytesIO(payload)).read(["id"])["id"].to_pylist() for payload in payloads]
+
+
+@settings(max_examples=15)
+@given(cut=st.integers(0, 12))
+def test_size_and_checksum_do_not_depend_on_batches(cut: int) -> None:
+    whole = every_type(12).append_column("view", pa.array(["a", None] * 6, pa.string_view()))
+    first, rest = whole.slice(0, cut), whole.slice(cut)
+    assert checksum_of(rest, checksum_of(first, 0)) == checksum_of(whole, 0)
+    [batch] = whole.to_batches()
+    pieces = [row_sizes(piece.columns).to_pylist() for piece in (batch.slice(0, cut), batch.slice(cut))]
+    assert pieces[0] + pieces[1] == row_sizes(batch.columns).to_pylist()
+
+
+def test_nested_values_count_with_their_bytes() -> None:
+    column = pa.array([[{"a": "xy", "b": [1, 2, 3]}, {"a": "z", "b": None}], None, [], [{"a": "", "b": [1]}]])
+    assert row_sizes([column, pa.array([1] * 4, pa.int16())]).to_pylist() == [2 + 3 + 24, 2, 2, 2 + 8]
+
+
+def test_every_column_counts_in_the_checksum() -> None:
+    table = every_type(4)
+    for name in table.column_names:
+        assert checksum_of(table.select([name]).take([0, 1, 3, 2]), 0) != checksum_of(table.select([name]), 0)
+
+
+@settings(max_examples=15)
+@given(chunk=st.integers(1, 30), limit=st.integers(1, 300), group_rows=st.integers(1, 40))
+def test_chunks_do_not_depend_on_row_groups_or_restarts(
+    tmp_path_factory: pytest.TempPathFactory, chunk: int, limit: int, group_rows: int
+) -> None:
+    folder = tmp_path_factory.mktemp("in")
+    table = every_type(30).select(["id", "category", "list"])
+    pq.write_table(table, folder / "one.parquet")
+    pq.write_table(table, folder / "many.parquet", row_group_size=group_rows)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(chunks, "CHUNK_BYTES", limit)
+        expected = ids_in(read(Files(folder / "one.parquet", chunk=chunk))[0])
+        assert ids_in(read(Files(folder / "many.parquet", chunk=chunk), restart=True)[0]) == expected
+    assert [id for ids in expected for id in ids] == list(range(30))
+    assert all(ids[0] // chunk == ids[-1] // chunk for ids in expected)
+
+
+def test_a_chunk_ends_at_about_four_megabytes(tmp_path: Path) -> None:
+    pq.write_table(pa.table({"id": range(10), "text": ["x" * 2**20] * 10}), tmp_path / "a.parquet")
+    assert list(map(len, ids_in(read(Files(tmp_path / "a.parquet", chunk=100))[0]))) == [4, 4, 2]
+
+
+def test_a_large_dictionary_is_neither_counted_nor_sent_whole(tmp_path: Path) -> None:
+    texts = pa.array([os.urandom(1500).hex() for _ in range(2000)]).dictionary_encode()
+    pq.write_table(pa.table({"id": range(2000), "text": texts}), tmp_path / "a.parquet")
+    payloads = read(Files(tmp_path / "a.parquet", chunk=100))[0]
+    assert len(payloads) == 20 and max(map(len, payloads)) < 400_000
+    last = pq.ParquetFile(io.BytesIO(payloads[-1])).read()["text"]
+    assert (last.type, last.to_pylist()) == (texts.type, texts[1900:].to_pylist())
+
+
+def position_of_release(path: Path) -> Any:
+    """Return the position that 0.7.0 stored after a first chunk that ended, by the size of its JSON, at row 3."""
+    return {
+        "file": path.name, "version": "of another day", "records": 3, "checksum": 991516300, "mark": 3,
+        "is_at_end": False, "earlier_files": 0, "earlier_checksum": 0, "listed_at": 0,
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize("begun_by_release", [False, True])
+@pytest.mark.parametrize("changed_row", [None, 1, 4, 11])
+def test_a_rewritten_file_continues_unless_a_row_that_was_read_has_changed(
+    tmp_path: Path, begun_by_release: bool, changed_row: int | None
+) -> None:
+    path = tmp_path / "a.parquet"
+    pq.write_table(pa.table({"id": range(12)}), path)
+    begun, position = read(Files(path, chunk=5), position_of_release(path) if begun_by_release else None, batches=1)
+    assert ids_in(begun) == [[3, 4] if begun_by_release else [0, 1, 2, 3, 4]]
+    ids = [-1 if id == changed_row else id for id in range(14)]
+    pq.write_table(pa.table({"id": ids}), path, row_group_size=2)
+    if changed_row in (1, 4):
+        with pytest.raises(JobChanged, match="first 5 records"):
+            read(Files(path, chunk=5), position)
+    else:
+        assert ids_in(read(Files(path, chunk=5), position)[0]) == [ids[5:10], ids[10:]]
