@@ -94,6 +94,9 @@ class OutboxWriter:
             shared.mark_opened()
             shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
             self._write_all(sink.linger_s)
+            if getattr(sink, "replaces_folder", False):  # another sink may yet stop the job, or reject every result
+                shared.wait(lambda: not any(shared.outbox_bytes.values()))
+                shared.flush()
             shared.retry(sink.finish)
 
     def _write_all(self, linger_s: float) -> None:

@@ -272,9 +272,9 @@ class Files(FileConnector):
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{without_secrets(self._url)} cannot be opened: {error_text(error)}") from error
 
-    def _check_sinks(self, location: Location) -> None:
+    def _check_sinks(self, location: Location, listing: list[FileInfo] | None = None) -> None:
         for sink in self._sinks:
-            if isinstance(sink, Files) and sink._sink and (path := sink._sink.find_overwritten(location)):
+            if isinstance(sink, Files) and sink._sink and (path := sink._sink.find_overwritten(location, listing)):
                 raise BadRequest(f"{path} is both an input and an output of the job: choose another output path")
 
     def _hinted_fields(self) -> Mapping[str, Field]:
@@ -344,7 +344,7 @@ class FilesInternals:
             listing = location.matches()
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
-        self._files._check_sinks(location)
+        self._files._check_sinks(location, listing)
         return location, listing
 
 

@@ -2,16 +2,13 @@
 
 If the path contains `{id}`, each batch of results is written to its own file. The file name depends only on the batch,
 so repeating a write is harmless. Without `{id}`, the batches are saved as part files in a hidden directory, and merged
-into one file when the job ends.
+into one file when the job ends. `record_folder.py` has the partitions and the replacement of a folder.
 """
 
 from __future__ import annotations
 
-import glob
 import io
 import logging
-import os
-import posixpath
 import re
 import zlib
 from contextlib import contextmanager
@@ -20,20 +17,24 @@ from typing import TYPE_CHECKING, Callable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.csv_writer import CsvWriter, NewColumn
-from palm.connectors.files.locations import Location, error_text, split_compression
+from palm.connectors.files.folder_layout import file_name_for as file_name_for
+from palm.connectors.files.locations import FileInfo, Location, error_text, is_chained, split_compression
+from palm.connectors.files.many_files import real_paths, rename_all
 from palm.connectors.files.merge_progress import MergeProgress
 from palm.connectors.files.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.readers import format_of
+from palm.connectors.files.record_folder import Attempt, RecordFolder
 from palm.connectors.files.result_tables import has_tables
+from palm.connectors.files.source_end import never_ends
 from palm.connectors.files.write_options import WriteOptions
 from palm.connectors.files.writers import Opener, encode_lines, tables_of, write_file
-from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
+from palm.errors import BadRequest, ConnectorError, PalmError
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
-    from palm.connectors.files.parquet_writer import FolderSchema, WrittenFiles
+    from palm.connectors.files.parquet_writer import FolderSchema
 
 LINGER_S = 5.0
 """How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
@@ -42,17 +43,12 @@ _LOG = logging.getLogger("palm.client")
 OPENED_MARKER = "opened"
 """The file that is in the hidden directory from the start of a run until `finish`."""
 
-_MAX_NAME_BYTES = 255
-_PLACEHOLDER = re.compile(r"\{\w*\}")
+_PLACEHOLDER = re.compile(r"(?!\{id\})\{\w*\}")
 _BINARY_SUFFIX = re.compile(
     r"\.(xls[xmb]?|ods|numbers|docx?|pdf|avro|orc|arrows?|feather|ipc|db|sqlite3?|duckdb|mdb|accdb|dbf|h5|hdf5|nc|np[yz]"
     r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
     re.IGNORECASE,
 )
-_UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
-"""Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
-outside the output directory, a hidden file, or the same file name as another id.
-"""
 
 
 class FileSink:
@@ -61,7 +57,7 @@ class FileSink:
     def __init__(
         self, location: Location, options: ReadOptions, job: JobContext, write_options: WriteOptions | None = None
     ) -> None:
-        self._write_options = write_options or WriteOptions()
+        self._write_options = write_options = write_options or WriteOptions()
         self._location = location
         self._job = job
         self._target = target = location.pattern
@@ -86,14 +82,26 @@ class FileSink:
             )
         if self._is_single_file and (placeholder := _PLACEHOLDER.search(target)):
             _LOG.warning("%s is the name of one file: only {id} is replaced, and not %s", location.url, placeholder[0])
+        if not self._is_single_file and (placeholder := _PLACEHOLDER.search(location.url)):
+            _LOG.warning(
+                "%s has %s as part of a name, because only {id} is replaced: for a folder for each value of a column, "
+                "pass partition_by=%r",
+                location.url,
+                placeholder[0],
+                placeholder[0][1:-1],
+            )
         self._expects_text = options.format is None and format_of(stem) is None and self.format == "lines"
         for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format", "nulls", "quoting"):
             if getattr(options, option) or getattr(options, option) is False:
                 raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
         if options.spreadsheet and self.format != "csv":
             raise BadRequest(f"spreadsheet=True applies only to CSV files, and not to {location.url}")
+        self._check_write_options()
         if self.format == "parquet":
             import_pyarrow()
+        self._folder: RecordFolder | None = None
+        if not self._is_single_file and self.format != "whole":
+            self._folder = RecordFolder(location, self.format, write_options, self.scratch, job)
         with self._translate_errors():  # fails before any work is done if the directory is not writable
             location.check_bucket()
             # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
@@ -101,6 +109,26 @@ class FileSink:
             if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
                 self._write_bytes(f"{self.scratch}/append", b"")
             self._write_bytes(f"{self.scratch}/{OPENED_MARKER}", b"")
+            if self._folder is not None:
+                self._folder.open()
+
+    def _check_write_options(self) -> None:
+        options, url = self._write_options, self._location.url
+        if options.partition_by and (self._is_single_file or self.format not in ("csv", "jsonl", "parquet")):
+            raise BadRequest(
+                f"partition_by needs a folder of CSV, JSON Lines or Parquet files, and not {url}: use a path such as "
+                "'out/{id}.parquet'"
+            )
+        if options.replace and self.format == "whole":
+            raise BadRequest(
+                f"replace=True cannot be used with {url}, which gets a file for each result: use a folder of record "
+                "files, such as 'out/{id}.jsonl'"
+            )
+        if options.replace and never_ends(self._job.source):
+            raise BadRequest(
+                f"replace=True changes {url} when the job has finished, but its source never ends: omit it, or pass "
+                "follow=False to the source"
+            )
 
     def write(self, output: Output) -> None:
         with self._translate_errors():
@@ -109,8 +137,12 @@ class FileSink:
                 for name, payload in zip(names, output.payloads, strict=True):
                     self._write_bytes(name, payload)
                 return
+            if self.format == "parquet" and self._folder is not None:
+                self._warn_of_pairs()
+                self._folder.write_parquet(output)
+                return
             if self.format == "parquet" and has_tables(output.payloads):
-                self._write_tables(output)
+                self._write_table_part(output)
                 return
             lines = encode_lines(output, self.format)
             if not lines:  # the results were empty tables
@@ -118,32 +150,21 @@ class FileSink:
             self._warn_of_pairs()
             if self._expects_text:
                 self._warn_if_binary(lines)
-            if self._is_single_file:
+            if self._folder is None:
                 self._write_bytes(f"{self.scratch}/{output.id}.part", lines)
-                return
-            name = file_name_for(self._target, f"{self._job.token}-{output.id}")
-            if self.format == "parquet":  # the files share a schema
-                self._write_bytes(name, self._folder_schema().encode(lines, self._written_files(output.types)))
             else:
-                self._write_file(name, name, [lambda: io.BytesIO(lines)], output.types)
+                self._folder.write_text(output, lines, partial(self._write_lines, output.types))
 
-    def _write_tables(self, output: Output) -> None:
-        from palm.connectors.files.parquet_writer import write_tables  # imports pyarrow
-        from palm.connectors.files.table_parts import write_part
+    def _write_lines(self, types: ColumnType, name: str, final: str, lines: bytes, columns: Sequence[str]) -> None:
+        self._write_file(name, final, [lambda: io.BytesIO(lines)], types, columns=columns)
 
-        if not (tables := tables_of(output)):
-            return
-        if self._is_single_file:
+    def _write_table_part(self, output: Output) -> None:
+        from palm.connectors.files.table_parts import write_part  # imports pyarrow
+
+        if tables := tables_of(output):
             tables = self._folder_schema().fit(tables, None)
-            with self._location.open_for_writing(
-                f"{self.scratch}/{output.id}.part", self.scratch, compress_as=""
-            ) as file:
+            with self._location.open_for_writing(f"{self.scratch}/{output.id}.part", self.scratch) as file:
                 write_part(file, tables)
-            return
-        tables = self._folder_schema().fit(tables, self._written_files(output.types))
-        name = file_name_for(self._target, f"{self._job.token}-{output.id}")
-        with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
-            write_tables(file, tables[0].schema, tables)
 
     def _warn_of_pairs(self) -> None:
         if self.format in ("csv", "parquet") and self._job.types:
@@ -169,12 +190,6 @@ class FileSink:
 
         return FolderSchema(self._job, self._location.url)
 
-    def _written_files(self, types: ColumnType) -> WrittenFiles:
-        from palm.connectors.files.parquet_writer import WrittenFiles  # imports pyarrow
-
-        pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
-        return WrittenFiles(self._location, pattern, self.scratch, types)
-
     # -- the files that the workers of a direct job have written to the hidden directory ------------------------------
 
     def stored_schema(self) -> bytes | None:
@@ -184,43 +199,52 @@ class FileSink:
         """See `FolderSchema.adopt`."""
         with self._translate_errors():
             types = self._job.types.result() if self._job.types else None
-            return self._folder_schema().adopt(schema, self._written_files(types) if self.is_parquet_folder else None)
+            return self._folder_schema().adopt(schema, self._folder and self._folder.written_files(types))
 
     def has_attempt(self, name: str) -> bool:
         with self._translate_errors():
             return self._location.exists(f"{self.scratch}/{name}")
 
     def publish(self, name: str, id: str) -> None:
-        """Move a committed file to its place, or make it a part of the single file, unless that has been done."""
+        self.publish_all([Attempt(name, id)])
+
+    def publish_all(self, attempts: Sequence[Attempt]) -> None:
+        """Move committed files to their places, or make them parts of the single file, unless that has been done."""
         self._warn_of_pairs()
-        final = f"{self.scratch}/0-{quote(id, safe='')}.part"  # sorts before the part of any commit
-        if not self._is_single_file:
-            final = file_name_for(self._target, id if self.format == "whole" else f"{self._job.token}-{id}")
         with self._translate_errors():
-            try:
-                self._location.rename(f"{self.scratch}/{name}", final)
-            except FileNotFoundError:
-                if self.has_attempt(name):
-                    raise
+            if self._folder is not None:
+                self._folder.publish(attempts)
+            else:
+                rename_all(self._location, {f"{self.scratch}/{name}": self._place_of(id) for name, id, _ in attempts})
+
+    def _place_of(self, id: str) -> str:
+        if self._is_single_file:
+            return f"{self.scratch}/0-{quote(id, safe='')}.part"  # sorts before the part of any commit
+        return file_name_for(self._target, id)
 
     # -- the start and the end of a job -------------------------------------------------------------------------------
 
-    def find_overwritten(self, source: Location) -> str | None:
-        """Return the name of one of the source's files that this sink may write, or None."""
-        location, id_pattern = self._location, ".+" if self.format == "whole" else f"{self._job.token}-.+"
-        if type(source.fs) is not type(location.fs):
+    def find_overwritten(self, source: Location, files: Sequence[FileInfo] | None = None) -> str | None:
+        """Return the path of one of the source's files that this sink may write or delete, or None.
+
+        `files` spares a listing of the source.
+        """
+        location = self._location
+        is_comparable = type(source.fs) is type(location.fs)
+        if not (is_comparable or self._write_options.replace and is_chained(source.url)):
             return None
-        output = re.compile(id_pattern.join(map(re.escape, (location.root + self._target).split("{id}"))))
         with self._translate_errors():
-            files = source.matches()
-        for file in files:
-            path = source.root + file.name
-            if output.fullmatch(os.path.realpath(path) if source.is_local else path):
-                return path
-        return None
+            paths = real_paths(source, source.matches() if files is None else files)
+            if self._folder is not None:
+                return self._folder.find_input(source, paths)
+        output = re.compile(".+".join(map(re.escape, (location.root + self._target).split("{id}"))))
+        return next((path for real, path in paths.items() if is_comparable and output.fullmatch(real)), None)
 
     def finish(self) -> None:
         with self._translate_errors():
+            if self._folder is not None:
+                self._folder.finish()
+                return
             if self._is_single_file:
                 self._merge()
             self._location.remove_directory(self.scratch)
@@ -240,7 +264,7 @@ class FileSink:
             location.rename(f"{scratch}/{merged}.merged", self._target)
         ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
         ids = [part_id for part_id in ids if not merged or part_id > merged]
-        if not ids and (has_merged or self._has_failures() and location.exists(self._target)):
+        if not ids and (has_merged or self._keeps_old_file() and location.exists(self._target)):
             return
         last = ids[-1] if ids else ""
         parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
@@ -263,6 +287,7 @@ class FileSink:
         types: ColumnType,
         open_existing: Opener | None = None,
         on_restart: Callable[[], None] = lambda: None,
+        columns: Sequence[str] = (),
     ) -> None:
         has_warned = bool(self._csv.formula)
         write = partial(
@@ -273,6 +298,7 @@ class FileSink:
             csv=self._csv,
             open_existing=open_existing,
             dicts=self._job.types.dict_columns() if self._job.types else (),
+            columns=columns,
         )
         open_file = partial(self._location.open_for_writing, name, self.scratch, compress_as=compress_as)
         if self.format == "parquet" and (schema := self._folder_schema().load()) is not None:  # it has had tables
@@ -298,6 +324,14 @@ class FileSink:
     def _has_outputs(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:
             return bool(tx.execute("SELECT 1 FROM palm_sinks WHERE job = ? LIMIT 1", [self._job.id]))
+
+    def _keeps_old_file(self) -> bool:
+        """Whether a job without results leaves the single file as it is, instead of emptying it."""
+        return self._has_failures() or self._write_options.replace and not self._has_read()
+
+    def _has_read(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [self._job.id]))
 
     def _has_failures(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:
@@ -333,12 +367,3 @@ class FileSink:
             raise
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error
-
-
-def file_name_for(pattern: str, id: str) -> str:
-    """Replace `{id}` in a sink's pattern. Raises ResultRejected if the id cannot be in a file name."""
-    safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
-    name = pattern.replace("{id}", safe)
-    if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
-        raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
-    return posixpath.normpath(name)

@@ -7,7 +7,7 @@ import logging
 import re
 import zlib
 from itertools import chain
-from typing import Any, BinaryIO, Container, Iterable, Iterator, NamedTuple
+from typing import Any, BinaryIO, Callable, Container, Iterable, Iterator, NamedTuple
 
 import pyarrow.parquet
 
@@ -76,18 +76,18 @@ def _row_groups(tables: Iterable[Any]) -> Iterator[Any]:
 
 
 class WrittenFiles(NamedTuple):
-    """The files that a job has written to a folder. `pattern` is their glob, and `scratch` the sink's directory."""
+    """The files that a job has written to a folder. `list_names` finds them, and `scratch` is the sink's directory."""
 
     location: Location
-    pattern: str
+    list_names: Callable[[], list[str]]
     scratch: str
     types: ColumnType
 
     def read_all(self) -> Batches:
-        return chain.from_iterable(self._read(file.name) for file in self.location.matches(self.pattern))
+        return chain.from_iterable(map(self._read, self.list_names()))
 
     def rewrite_all(self, schema: Schema) -> None:
-        for name, *_ in self.location.matches(self.pattern):
+        for name in self.list_names():
             with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
                 write_parquet(file, schema, self._read(name))
 
@@ -110,17 +110,14 @@ class FolderSchema:
         self._states = StateTable(job.id, PARQUET_SCHEMA_STAGE)
         self._key = (zlib.crc32(ascii(url).encode()), b"")
 
-    def encode(self, lines: bytes, files: WrittenFiles) -> bytes:
-        """Return the next file, given its JSON Lines. Raises ResultRejected if the schema cannot hold a value
-        unchanged.
-        """
+    def fit_lines(self, lines: bytes, files: WrittenFiles) -> list[Any]:
+        """Like `fit`, for JSON Lines."""
         stored = self.load()
         # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
         earlier = files.read_all() if stored is None else ()
         schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
-        write_tables(content := io.BytesIO(), written_schema(schema), tables)
         self._change(stored, schema, files)
-        return content.getvalue()
+        return tables
 
     def fit(self, tables: list[Any], files: WrittenFiles | None) -> list[Any]:
         """Extend the schema to hold tables, and return them as they are to be written. `files` is None for the parts

@@ -25,6 +25,11 @@ class WriteOptions:
                 f"partition_by is {columns!r:.80}: use a column's name or a list of different names, such as "
                 "'day' or ['year', 'month']"
             )
+        if hidden := [column for column in columns if column.startswith((".", "_"))]:
+            raise BadRequest(
+                f"partition_by cannot use the column {hidden[0]!r}, because readers skip a folder that begins with "
+                f"{hidden[0][0]!r}: rename the column"
+            )
 
     @classmethod
     def from_arguments(cls, *, replace: bool, partition_by: Any) -> WriteOptions:

@@ -104,12 +104,14 @@ def write_file(
     open_existing: Opener | None = None,
     may_restart: bool = False,
     dicts: Container[str] = (),
+    columns: Sequence[str] = (),
 ) -> None:
     """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
     records in `parts`.
 
     `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
-    files get a column for every field that occurs in any record. `dicts` are the fields with the hint `dict`.
+    files get a column for every field that occurs in any record. `dicts` are the fields with the hint `dict`. A CSV
+    file begins with `columns`, even if no record has them.
 
     With `may_restart`, the file is written in one pass, with the columns and types of its first rows. If a later row
     may not fit them, NewColumn is raised, and the caller must discard the file.
@@ -120,7 +122,9 @@ def write_file(
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
-    elif names := _column_names(csv, open_existing, islice(batches_of_lines(parts), 1 if may_restart else None)):
+    elif names := column_names(
+        islice(batches_of_lines(parts), 1 if may_restart else None), [*_existing_columns(csv, open_existing), *columns]
+    ):
         file.write(csv.format_header(names).encode())
         if open_existing is not None:
             with open_existing() as existing:
@@ -164,12 +168,16 @@ def _write_parquet(
     write_tables(file, schema, tables())
 
 
-def _column_names(csv: CsvWriter, open_existing: Opener | None, batches: Iterable[bytes]) -> list[str]:
-    """Return the names of all fields, in the order in which they first appear."""
-    names: dict[str, None] = {}
-    if open_existing is not None:
-        with open_existing() as existing:
-            names = dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), [])))
+def _existing_columns(csv: CsvWriter, open_existing: Opener | None) -> list[str]:
+    if open_existing is None:
+        return []
+    with open_existing() as existing:
+        return list(dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), []))))
+
+
+def column_names(batches: Iterable[bytes], known: Sequence[str]) -> list[str]:
+    """Return `known`, followed by the other fields of these JSON Lines in the order in which they first appear."""
+    names = dict.fromkeys(known)
     for lines in batches:
         names = names or dict.fromkeys(decode_rows(lines[: lines.index(b"\n")])[0])
         try:  # much faster than decoding the rows

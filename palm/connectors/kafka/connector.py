@@ -156,7 +156,7 @@ class Kafka(Connector):
 
         Raises:
             BadRequest: `worker` is not less than `workers`, or a sink's path would make all jobs write to the same
-                file.
+                file, or it has `replace=True`.
             ConnectorError: The brokers cannot be reached, or the topic does not exist.
         """
         if not 0 <= worker < workers:
@@ -164,6 +164,8 @@ class Kafka(Connector):
         sinks = [] if into is None else into if isinstance(into, list | tuple) else [into]
         if any(getattr(sink, "is_one_file", False) for sink in sinks):
             raise BadRequest("the jobs would overwrite each other's output file: put {id} in its path")
+        if any(getattr(sink, "replaces_folder", False) for sink in sinks):
+            raise BadRequest("the jobs would delete each other's output files: omit replace=True, or run a single job")
         with self._topic.translating_errors():
             admin = self._topic.admin()
             numbers = [number for number in self._topic.partitions(admin) if number % workers == worker]
@@ -266,3 +268,8 @@ class Kafka(Connector):
 
 def _bytes_of(value: Any) -> bytes | None:
     return None if value is None else value.encode() if isinstance(value, str) else encode_value(value)
+
+
+def is_followed(source: Kafka) -> bool:
+    """Whether a source waits for new records. As an attribute, this could collide with a subclass's own."""
+    return source._follow

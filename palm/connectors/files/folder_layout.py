@@ -1,0 +1,91 @@
+"""Names the record files of a sink's folder, and tells the files of PALM's jobs from all others by their names."""
+
+from __future__ import annotations
+
+import glob
+import posixpath
+import re
+from typing import Sequence
+from urllib.parse import quote
+
+from palm.connectors.files.locations import Location, split_compression
+from palm.connectors.files.partitioning import escape
+from palm.connectors.files.readers import format_of
+from palm.errors import ResultRejected
+
+MAX_NAME_BYTES = 255
+
+_UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
+"""Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
+outside the output directory, a hidden file, or the same file name as another id.
+"""
+_OUTPUT_ID = r"[0-9]{12}[ab]*"
+_ATTEMPT_ID = r"[0-9]{7,}-[0-9]{11,}-[0-9]{4,}-[0-9a-f]{8}"
+_DATED_NAME = r"(?:19|20)[0-9]{6}-[012][0-9]{11}"
+"""Matches a date followed by a counter or a time, as in other tools' exports. An output's number counts 5 ms since
+1970, so it begins with 3 or more.
+"""
+_FILE_ID = rf"(?P<id>(?!{_DATED_NAME})[0-9a-f]{{8}}-(?:{_OUTPUT_ID}|{_ATTEMPT_ID}))"
+"""Matches what an ordinary or a direct job puts in the place of `{id}`."""
+
+
+class FolderLayout:
+    """The names that a path with `{id}` gives to record files, relative to the root of its `Location`."""
+
+    def __init__(self, location: Location, partition_by: Sequence[str]) -> None:
+        self._location = location
+        self.folder_url = location.url.partition("{id}")[0].rpartition("/")[0]
+        self._columns = [escape(column) for column in partition_by]
+        directory, slash, self._base = location.pattern.rpartition("/")
+        self._directory = directory + slash
+        self._partition = re.compile("".join(f"{re.escape(column)}=[^/]+/" for column in self._columns))
+        shape = f"{re.escape(self._directory)}{self._partition.pattern}{re.escape(self._base)}"
+        first, _, rest = shape.partition(re.escape("{id}"))
+        self._shape = re.compile(first + _FILE_ID + rest.replace(re.escape("{id}"), "(?P=id)"))
+
+    def name_for(self, id: str, partition: str) -> str:
+        """Return the name of a file. Raises ResultRejected if the id or the partition cannot be in it."""
+        if not self._partition.fullmatch(partition):
+            raise ResultRejected(f"{partition!r:.80} is not a partition of {self._location.url}")
+        directory, slash, base = file_name_for(self._location.pattern, id).rpartition("/")
+        return f"{directory}{slash}{partition}{base}"
+
+    def is_job_file(self, name: str) -> bool:
+        """Whether the name has exactly the shape that a job with this path and these columns writes."""
+        return self._shape.fullmatch(name) is not None
+
+    def partition_of(self, name: str) -> str:
+        """Return the partition of a name from `name_for`."""
+        return "".join(f"{folder}/" for folder in name.split("/")[-1 - len(self._columns) : -1])
+
+    def glob_for(self, token: str) -> str:
+        """Return a glob for the files of one job."""
+        partition = "".join(f"{glob.escape(column)}=*/" for column in self._columns)
+        return (glob.escape(self._directory) + partition + glob.escape(self._base)).replace("{id}", f"{token}-*")
+
+    def list_data_files(self) -> list[str]:
+        """Return the record files that a reader of the folder gets: those at its top, and those in Hive's folders.
+
+        Other directories are left out, because the folder may be as large as a home directory.
+        """
+        location = self._location
+        columns = {name.partition("=")[0] for name in location.names_in("") if "=" in name and name[0] != "."}
+        patterns = ["*", *(f"{glob.escape(column)}=*/**" for column in sorted(columns))]
+        if self._directory or self._base.startswith("."):
+            patterns.append(self.glob_for("*"))
+        names = {file.name for pattern in patterns for file in location.matches(pattern)}
+        return sorted(name for name in names if self.is_job_file(name) or format_of(split_compression(name)[0]))
+
+
+def has_file_id(name: str) -> bool:
+    """Whether a PALM job has named the file, whatever its sink's path was."""
+    return re.search(rf"(?<![0-9a-f]){_FILE_ID}(?![0-9a-z])", name) is not None
+
+
+def file_name_for(pattern: str, id: str) -> str:
+    """Replace `{id}` in a sink's pattern. Raises ResultRejected if the id cannot be in a file name."""
+    safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
+    name = pattern.replace("{id}", safe)
+    if not safe or max(len(part.encode()) for part in name.split("/")) > MAX_NAME_BYTES:
+        raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
+    return posixpath.normpath(name)

@@ -1,0 +1,45 @@
+"""The records that a sink keeps in the journal about its folder, among the states of its job's stages."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Mapping
+
+from palm.named_jobs.connector import JobContext
+from palm.named_jobs.streams.tables import StateTable
+
+FOLDER_STAGE = -120
+"""Like the stage numbers in `palm.named_jobs.job_types`."""
+
+
+class FolderRecords:
+    """Bytes by key, for one sink of one job. They are deleted with the job."""
+
+    def __init__(self, job: JobContext, url: str) -> None:
+        self._job = job
+        self._states = StateTable(job.id, FOLDER_STAGE)
+        self._sink = zlib.crc32(ascii(url).encode())
+
+    def get(self, key: bytes) -> bytes | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return self._states.get(tx, (self._sink, key))
+
+    def starting_with(self, prefix: bytes) -> dict[bytes, bytes]:
+        """Return the records whose keys are `prefix` followed by ASCII text, in the order of their keys."""
+        with self._job.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT key, value FROM palm_stream_states "
+                "WHERE job = ? AND stage = ? AND window_end = ? AND key >= ? AND key < ? ORDER BY key",
+                [self._job.id, FOLDER_STAGE, self._sink, prefix, prefix + b"\xff"],
+            )
+        return dict(rows)
+
+    def save(self, records: Mapping[bytes, bytes | None]) -> None:
+        """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""
+        with self._job.journal.transaction() as tx:
+            # The write waits for a takeover that is under way, and makes a later one wait for this transaction.
+            exists = tx.execute("UPDATE palm_jobs SET retries = retries WHERE id = ? RETURNING 1", [self._job.id])
+            if self._job.check_owner is not None:
+                self._job.check_owner(tx)
+            if exists:
+                self._states.save(tx, [(self._sink, key, value) for key, value in records.items()])
