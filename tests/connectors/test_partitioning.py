@@ -25,8 +25,8 @@ from palm.testing import Simulation
 from tests.support.examples_from_seeds import random_examples
 
 TEXTS = [
-    "../x", "..", "a/b", "a=b", "%20", "%", " ", "a b", "a+b", "é/日本", "{id}", "*", "[a]", "?", "a\\b", "a\nb", "a::b",
-    "#", "'\"", ".hidden", "_SUCCESS", "a_$folder$", "DE", "de", "x" * 251, None,
+    "../x", "..", "a/b", "a=b", "%20", "%", " ", "a b", "a+b", "é/日本", "{id}", "*", "[a]", "?", "a\\b", "a\nb",
+    "a::b", "#", "'\"", ".hidden", "_SUCCESS", "a_$folder$", "DE", "de", "x" * 251, None,
 ]  # fmt: skip
 
 
