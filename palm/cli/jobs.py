@@ -189,7 +189,8 @@ def failure_line(outcome: Outcome, record: Record) -> str:
 
 def failure_summary(outcome: Outcome, record: Record) -> str:
     label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
-    if record.file is None or isinstance(outcome.error, UnreadableRecord):  # whose text names the place
+    # Most errors of a source name the place themselves.
+    if record.file is None or isinstance(outcome.error, UnreadableRecord) and record.file in str(outcome.error):
         return f"{label}: {outcome.error}"
     place = record.file if record.line is None else f"{record.file}, line {record.line}"
     return f"{label}: {outcome.error} (in {place})"

@@ -65,9 +65,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--partition-by",
-        action="append",
-        metavar="COLUMN",
-        help="write --out to a folder for each value of this column, such as day=2026-12-30; repeatable",
+        action="extend",
+        type=lambda names: names.split(","),
+        metavar="COLUMN[,...]",
+        help="write --out to a folder for each value of these columns, such as day=2026-12-30",
     )
     group.add_argument(
         "--format",

@@ -238,6 +238,14 @@ def test_whole_and_empty_files_are_read_once(nights):
     assert (nights.last_run(), nights.numbers()) == ((0, 0, []), [1, 2])
 
 
+def test_unreadable_record_in_a_chunk_is_not_given_a_wrong_line(nights):
+    nights.put("a.jsonl", 1, 2, 3).write_text('{"n": 1}\n{"n": 2}\noops\n')
+    nights.run("rows.size", Files(nights.inbox, chunk=5))
+    jobs = nights.client.named_jobs
+    [(failure, record)] = jobs.located_failures(jobs.info("job"))
+    assert (record.file, record.line) == ("a.jsonl", None) and "line 3" in str(failure.error)
+
+
 def test_rows_of_chunks_are_counted(nights):
     nights.put("a.jsonl", 1, 2, 3, 4)
     run = nights.run("rows.size", Files(nights.inbox, chunk=2, incremental=True))

@@ -169,11 +169,20 @@ class FileSource:
             origins = dict(islice(self._origins(0), 1))
             if not (as_table and records):
                 messages = chunks.as_chunk(records, reader, self._format, constants)
-                return RecordBatch(messages, self._position(), records=origins)
+                return self._chunk_batch(messages, None, origins)
             lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
             chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
         tables = [] if chunk.table is None else [encode_table(chunk.table)]
-        return RecordBatch([*tables, *chunk.failures], self._position(), chunk.ids, origins)
+        return self._chunk_batch([*tables, *chunk.failures], chunk.ids, origins)
+
+    def _chunk_batch(
+        self, messages: Sequence[bytes | Unreadable], ids: Sequence[str] | None, origins: dict[int, Record]
+    ) -> Batch:
+        """Return a chunk and its failures. Those are not on the lines after the chunk's first, so they get no line."""
+        failures = [index for index, message in enumerate(messages[:2]) if isinstance(message, Unreadable)]
+        if failures:
+            origins[failures[0]] = Record(file=encodable(self._current.file))
+        return RecordBatch(messages, self._position(), ids, origins)
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
         current = self._current

@@ -139,9 +139,10 @@ def _version_of(file: FileInfo) -> str:
 
 
 def _size_has_changed(file: FileInfo, known: _Known, url: str) -> str:
+    sizes = "" if None in (known.read_size, file.size) else f" from {known.read_size} to {file.size} bytes"
     return (
-        f"{file.name} in {url} has changed from {known.read_size} to {file.size} bytes since the job read it, perhaps "
-        f"because its upload had not finished, and is not read again: to load it, {REMEDY}"
+        f"{file.name} in {url} has changed{sizes} since the job read it, perhaps because its upload had not finished, "
+        f"and is not read again: to load it, {REMEDY}"
     )
 
 
