@@ -72,14 +72,14 @@ class Store(Service):
         )
         self.url = self.bucket = ""
 
-    def files(self, path):
+    def files(self, path, **arguments):
         options = {
             "key": "a",
             "secret": "b",
             "endpoint_url": self.url,
             "config_kwargs": {"retries": {"max_attempts": 0}},
         }
-        return Files(f"s3://{self.bucket}/{path}", storage_options=options)
+        return Files(f"s3://{self.bucket}/{path}", storage_options=options, **arguments)
 
     def put(self, key, content):
         self.admin.put_object(Bucket=self.bucket, Key=key, Body=content)

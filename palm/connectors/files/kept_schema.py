@@ -25,7 +25,8 @@ def match_kept_schema(location: Location, scratch: str, staged: Sequence[str], k
     if (old := _first_schema(location, kept)) is None:
         return
     schemas = for_each(location, partial(_schema_of, location), staged)
-    old_types, changed = _types_of(old), {}
+    old_types = _types_of(old)
+    changed: dict[str, None] = {}
     for name, schema in zip(staged, schemas, strict=True):
         shared = pyarrow.schema(field.with_nullable(True) for field in extended(old, schema))
         if _types_of(shared) != _types_of(schema):
