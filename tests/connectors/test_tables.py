@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import sqlite3
-from collections.abc import Callable
 from datetime import date
 from decimal import Decimal
 from functools import partial
@@ -22,7 +21,7 @@ from palm.errors import ResultRejected, UnreadableRecord
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables, contents_of, every_type, read_output
 
-Runner = Callable[..., Any]
+Runner = partial[Any]
 SINKS = ["out.parquet", "out/{id}.parquet"]
 
 
@@ -203,3 +202,22 @@ def test_a_named_tuple_in_one_column_gets_one_warning(run: Runner, tmp_path: Pat
     (tmp_path / "in.txt").write_text("1\n2\n")
     run(Files(tmp_path / "in.txt"), "tables.pair", into=[Files(tmp_path / "out.csv"), Files(tmp_path / "out.jsonl")])
     assert caplog.text.count("return a dataclass") == 1
+
+
+def test_tables_are_added_to_partitions_and_replace_them(run: Runner, client: Client, tmp_path: Path) -> None:
+    def day(number: int, rows: int, first: int) -> Any:
+        return every_type(rows, first).append_column("day", pa.array([number] * rows))
+
+    (tmp_path / "in").mkdir()
+    source = partial(Files, tmp_path / "in", chunk=3, incremental=True)
+    sink = partial(Files, tmp_path / "out/{id}.parquet", partition_by="day")
+    pq.write_table(pa.concat_tables([day(1, 4, 0), day(2, 4, 4)]), tmp_path / "in/b.parquet")
+    run(source(), "tables.same", into=sink())
+    pq.write_table(day(2, 4, 8), tmp_path / "in/a.parquet")
+    assert run(source(), "tables.same", into=sink()).ledger.delivered == 5
+    assert contents_of(read_output(tmp_path / "out/day=2")) == contents_of(every_type(8, 4))
+
+    pq.write_table(day(2, 2, 100), tmp_path / "corrected.parquet")
+    client.run("fix", Files(tmp_path / "corrected.parquet"), "tables.same", into=sink(replace=True), **run.keywords)
+    assert contents_of(read_output(tmp_path / "out/day=1")) == contents_of(every_type(4))
+    assert contents_of(read_output(tmp_path / "out/day=2")) == contents_of(every_type(2, 100))

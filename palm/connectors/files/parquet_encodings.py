@@ -14,6 +14,8 @@ import pyarrow.compute
 from pyarrow import types
 
 _SAMPLE_VALUES = 4096
+_PAGE_BYTES = 1 << 18
+"""A page of this size stays in the processor's cache while it is compressed."""
 
 
 def encoding_options(first_rows: Any) -> dict[str, Any]:
@@ -23,6 +25,7 @@ def encoding_options(first_rows: Any) -> dict[str, Any]:
     columns = zip(first_rows.column_names, first_rows.columns, strict=True)
     leaves = [leaf for name, column in columns for leaf in _leaves(name, column.slice(0, _SAMPLE_VALUES), False)]
     return {
+        "data_page_size": _PAGE_BYTES,
         "use_dictionary": [path for path, values, _ in leaves if _may_repeat(values)],
         # No reader skips row groups by the items of a list.
         "write_statistics": [path for path, _, is_item in leaves if not is_item],

@@ -125,7 +125,7 @@ def _is_same(before: Any, after: Any) -> bool:
         return _is_same(before.flatten(), after.flatten())
     if types.is_floating(before.type) and not types.is_floating(after.type):
         largest = pyarrow.compute.max(pyarrow.compute.abs(before.cast("double"))).as_py()
-        if largest > _EXACT_INTEGERS[before.type]:
+        if largest >= _EXACT_INTEGERS[before.type]:
             return False
     restored = after.cast(before.type)
     if not types.is_floating(before.type):

@@ -1,0 +1,109 @@
+"""A later table is cast to a sink's schema if no value changes, and is otherwise rejected."""
+
+from __future__ import annotations
+
+import io
+from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from itertools import product
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from palm.connectors.files.parquet_writer import write_tables
+from palm.connectors.files.result_tables import tables_in
+from palm.connectors.files.table_schema import fit_tables
+from palm.errors import ResultRejected
+from palm.payloads.table_codec import encode_table
+
+NAN = float("nan")
+COLUMNS = [
+    pa.array([1, None], pa.int8()), pa.array([300]), pa.array([2**53 + 1]), pa.array([2**64 - 1], pa.uint64()),
+    pa.array([-1]), pa.array([2.0]), pa.array([0.1]), pa.array([NAN]), pa.array([1e300]), pa.array([0.5], pa.float32()),
+    pa.array([Decimal("1.25")]), pa.array([Decimal("100.5")]), pa.array([True]), pa.array(["1"]), pa.array([b"1"]),
+    pa.array(["a", None], pa.large_string()), pa.array(["b"]).dictionary_encode(), pa.array([date(2026, 1, 2)]),
+    pa.array([datetime(2026, 1, 2)]), pa.array([datetime(2026, 1, 2, tzinfo=UTC)]), pa.array([1], pa.timestamp("ns")),
+    pa.array([1], pa.timestamp("s")), pa.array([[]]), pa.array([[1, None]]), pa.array([[0.1, NAN], None]),
+    pa.array([[0.5, NAN]], pa.list_(pa.float32(), 2)), pa.array([[1, 2, 3]]), pa.array([{"a": 1}]),
+    pa.array([{"a": 1, "b": "x"}, None]), pa.array([{"a": 0.5}]), pa.array([{"a": None}]), pa.nulls(1),
+    pa.array([[("a", 1)]], pa.map_(pa.string(), pa.int8())), pa.array([[("a", 0.5)]], pa.map_(pa.string(), "double")),
+]  # fmt: skip
+
+
+def write_after(first: Any, later: Any) -> list[Any]:
+    """Return the values that a file has for the column `later`, if an earlier file has the column `first`."""
+    tables = list(tables_in([encode_table(pa.table({"x": column})) for column in (first, later)]))
+    stored, _ = fit_tables(None, tables[:1])
+    _, [table] = fit_tables(stored, tables[1:])
+    write_tables(file := io.BytesIO(), table.schema, [table])
+    return list(pq.ParquetFile(file).read(use_threads=False)["x"].to_pylist())
+
+
+def meaning_of(value: Any) -> Any:
+    """Return a form in which equal numbers are equal, True is not 1, and a missing field is like a null one."""
+    if isinstance(value, list | tuple):
+        return list(map(meaning_of, value))
+    if isinstance(value, dict):
+        return {name: meaning_of(item) for name, item in value.items() if item is not None}
+    if value != value or isinstance(value, bool):
+        return repr(value)
+    return Decimal(repr(value)) if isinstance(value, float) else value
+
+
+def test_no_cast_changes_a_value() -> None:
+    for first, later in product(COLUMNS, COLUMNS):
+        with suppress(ResultRejected):
+            assert meaning_of(write_after(first, later)) == meaning_of(later.to_pylist()), (first.type, later.type)
+    for column in COLUMNS:
+        assert meaning_of(write_after(column, column)) == meaning_of(column.to_pylist())
+
+
+@pytest.mark.parametrize(
+    ("first", "later"),
+    [
+        (pa.array([1]), pa.array([2.0, None])),
+        (pa.array([0.5], pa.float32()), pa.array([NAN, 0.25])),
+        (pa.array(["a"]), pa.array(["b"], pa.large_string())),
+        (pa.array(["a"]).dictionary_encode(), pa.array(["b"])),
+        (pa.array([[]]), pa.array([["a"]])),
+        (pa.array([[1.5]], pa.list_(pa.float32(), 1)), pa.array([[2.5]])),
+        (pa.array([1], pa.timestamp("ns")), pa.array([1], pa.timestamp("s"))),
+    ],
+)
+def test_values_that_fit_are_accepted(first: Any, later: Any) -> None:
+    assert meaning_of(write_after(first, later)) == meaning_of(later.to_pylist())
+
+
+def test_a_float_that_may_be_a_rounded_integer_is_rejected() -> None:
+    with pytest.raises(ResultRejected, match="'x' has the type int64 .* of double"):
+        write_after(pa.array([1]), pa.array([float(2**53 + 1)]))
+
+
+def test_a_required_column_may_get_nulls_later() -> None:
+    required = pa.schema([pa.field("x", pa.int64(), nullable=False)])
+    stored, [table] = fit_tables(None, [pa.table({"x": [1]}, required)])
+    assert table.schema == required
+    _, [table] = fit_tables(stored, [pa.table({"y": ["a"]})])
+    assert table.to_pylist() == [{"x": None, "y": "a"}] and table.schema.field("x").nullable
+
+
+@pytest.mark.parametrize(
+    ("table", "reason"),
+    [
+        (pa.table([[1], [2]], ["a", "a"]), "each with its own name"),
+        (pa.table({"x": pa.array([(1, 2, 3)], pa.month_day_nano_interval())}), "no type for the column 'x'"),
+        (pa.table({"x": [{}]}), "no type for the column 'x'"),
+    ],
+)
+def test_a_table_that_parquet_cannot_hold_is_rejected(table: Any, reason: str) -> None:
+    with pytest.raises(ResultRejected, match=reason):
+        fit_tables(None, list(tables_in([encode_table(table)])))
+
+
+def test_small_tables_share_a_row_group() -> None:
+    tables = [pa.table({"id": [number] * 10}) for number in range(100)]
+    write_tables(file := io.BytesIO(), tables[0].schema, tables)
+    assert pq.ParquetFile(file).num_row_groups == 1
