@@ -100,6 +100,14 @@ def test_each_run_adds_the_new_files_wherever_their_names_sort(nights, caplog):
     assert (nights.numbers(), nights.warnings()) == ([1, 2, 3, 4, 5], [])
 
 
+def test_run_lists_its_files_once(nights, monkeypatch):
+    nights.put("a.jsonl", 1)
+    listed, matches = [], Location.matches
+    monkeypatch.setattr(Location, "matches", lambda self, *args: listed.append(self.url) or matches(self, *args))
+    nights.run()
+    assert listed.count(str(nights.inbox)) == 1
+
+
 def test_vanished_file_is_fine_and_renamed_file_is_new(nights):
     first, second = nights.put("a.jsonl", 1), nights.put("b.jsonl", 2)
     nights.run()

@@ -64,9 +64,10 @@ class Files(FileConnector):
             such as `=1+1`. A source removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
         incremental: Whether running a finished job again reads the files that it has not read yet. Only for a source.
-        replace: Whether the job's files replace those of earlier jobs in the folder. Only for a sink with `{id}`.
-        partition_by: The column or columns whose values name the folders of the output files, as in `day=2026-12-30`.
-            Only for a sink with `{id}`.
+        replace: Whether a sink with `{id}` deletes the files that earlier jobs have written to its folder, once this
+            job has finished.
+        partition_by: The column or columns by which a sink with `{id}` divides its rows among folders such as
+            `day=2026-12-30`.
 
     Raises:
         BadRequest: An argument is invalid.
@@ -109,6 +110,25 @@ class Files(FileConnector):
 
     The ledger covers all runs. The logger `palm.client.progress` says how many files and rows were added since the last
     finished run, and `palm job` lists only the failures since then, and exits with 1 only for those.
+
+    **Replacing.** With `replace=True`, the new files wait in a hidden directory until the job has finished. They are
+    then published, and the old ones deleted. Readers can see both versions for that moment, and after a crash until the
+    next run. With `partition_by`, only the partitions that the job wrote are replaced, each as a whole. A job with some
+    failed rows still replaces. The old output stays if the job is stopped, has read nothing, or has failures and no
+    results. A job that filters out all of its rows empties a folder without partitions, with a warning.
+
+    PALM deletes only the files that other jobs had written, with the same path and `partition_by`, when this job first
+    started. It warns about other data files. A later run or a retry adds files, and two jobs that replace a folder at
+    once may leave both outputs. If Parquet partitions stay, the new files are cast to their schema, and the job stops
+    if that would change a value. PALM refuses `replace=True` if it would delete an input, for a file for each result,
+    and for a Kafka source unless it has `follow=False`.
+
+    **Partitions.** The folders go directly above the file's name, and the files lack their columns. The values are
+    text, integers, booleans or dates, escaped as in Hive. A result fails alone if it lacks such a value, has no other
+    column (except in JSON Lines), or needs a folder name of more than 255 bytes. `None` and `""` go to
+    `__HIVE_DEFAULT_PARTITION__`, and are read back as `None`. Values that differ only in case get their own folders,
+    except on a filesystem that ignores case, as is usual on macOS. A folder's name has no type, so a reader may take
+    the text `"1"` for a number. A column's name cannot begin with `_` or `.`, because readers skip such folders.
 
     **Tables.** If the first function's parameter is a `pyarrow.Table` or a `pandas.DataFrame`, it gets chunks of CSV,
     JSON Lines and Parquet files as tables. A chunk ends early at about 4 MiB, counts as one message, and has an id such
