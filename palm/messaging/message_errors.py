@@ -36,7 +36,9 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
     elif status == Status.EXPIRED:
         error = _expiry_error(f"message {sequence} to {route_text}", payload)
     elif status == Status.DEAD_LETTERED:
-        error = DeadLettered(f"message {sequence} to {route_text}: no attempts are left ({evidence_of(payload)})")
+        evidence = evidence_of(payload)
+        error = DeadLettered(f"message {sequence} to {route_text}: no attempts are left ({evidence})")
+        error.evidence = evidence
     elif status == Status.CANCELLED:
         error = JobCancelled(f"message {sequence} to {route_text}: the job was cancelled while it was in flight")
         error.definite = isinstance(payload, NeverStarted)

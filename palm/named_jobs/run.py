@@ -18,7 +18,8 @@ from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.named_jobs import incremental
-from palm.named_jobs.connector import Sink, Source
+from palm.named_jobs.connector import Sink
+from palm.named_jobs.direct_run import DirectEngine
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
@@ -100,10 +101,10 @@ class RunRequest:
         returns: Any,
         keep: float | None,
         options: SendOptions,
-        direct: Callable[[Any, Route, Sequence[Sink]], Source] | None = None,
+        direct: Callable[[Any, Route, Sequence[Sink]], DirectEngine] | None = None,
         standby: bool = False,
     ) -> None:
-        """`direct` returns the source of a direct job, given the source, route and sinks of an ordinary one."""
+        """`direct` returns the engine of a direct job, given its source, route and sinks."""
         if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
             raise BadRequest(
                 f"the name of a job is {name!r:.80}; it must be 1 to {MAX_NAME_LENGTH} printable characters, as in "
@@ -114,13 +115,19 @@ class RunRequest:
         options.create_runner(core, (), parse_route(route))  # checks the options
         if incremental.is_incremental(source):
             incremental.check_sinks(sinks)
-        if direct is not None:
-            source = direct(source, parse_route(route), sinks)
+        engine = None if direct is None else direct(source, parse_route(route), sinks)
         if self.returns is not None:
             ResultDecoder(self.returns)  # checks the type
         keep_s = keep if keep == float("inf") else check_seconds("keep", keep)
         self.spec = JobSpec(
-            name=name, source=source, route=route, sinks=sinks, options=options, keep_s=keep_s, is_standby=standby
+            name=name,
+            source=source,
+            route=route,
+            sinks=sinks,
+            options=options,
+            keep_s=keep_s,
+            is_standby=standby,
+            direct=engine,
         )
         self._core = core
         self._runner: NamedJobRunner | None = None

@@ -19,10 +19,11 @@ from palm.messaging.steps import client_closed_error
 from palm.named_jobs import incremental
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
+from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
-from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
+from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.progress import JobStopped
@@ -31,7 +32,7 @@ from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.reduction import ReductionSender
 from palm.named_jobs.sender import SendOptions, send_all
-from palm.named_jobs.sender_context import SenderContext, SplitSource
+from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.standby import Standby
 from palm.named_jobs.streams.sender import StreamSender
@@ -72,6 +73,7 @@ class JobSpec:
     options: SendOptions
     keep_s: float | None
     is_standby: bool = False
+    direct: DirectEngine | None = None
 
 
 class NamedJobRunner:
@@ -88,6 +90,8 @@ class NamedJobRunner:
 
     def run(self) -> JobInfo:
         self._source = description_of(self._spec.source)
+        if self._spec.direct is not None:
+            self._source = DIRECT_PREFIX + self._source  # so that an ordinary run raises JobChanged
         self._sinks = [description_of(sink) for sink in self._spec.sinks]
         self.is_running = True
         try:
@@ -243,9 +247,13 @@ class NamedJobRunner:
             shared.pending_opens += len(claim.external_sinks)
             for index in claim.external_sinks:
                 shared.spawn("outbox", partial(OutboxWriter(shared, job, index, sinks[index]).run, sink_context))
-            reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
+            source, direct = self._spec.source, None
+            if self._spec.direct is not None:
+                direct = DirectRun(self._spec.direct, shared, context, self._spec.options, is_read=claim.is_read)
+                source = direct.records
+            reader = Reader(shared, job, source, claim.position, claim.is_read)
             shared.spawn("reader", partial(reader.run, context))
-            shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec))
+            shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec, direct))
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
@@ -325,14 +333,14 @@ def _has_iterator(source: Source) -> bool:
 
 
 def _reads_files(source: Source) -> bool:
-    return any(isinstance(part, FileConnector | SplitSource) for part in _parts_of(source))
+    return any(isinstance(part, FileConnector) for part in _parts_of(source))
 
 
 def _parts_of(source: Source) -> list[Source]:
     return list(source.sources.values()) if isinstance(source, Merge) else [source]
 
 
-def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) -> None:
+def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec, direct: DirectRun | None) -> None:
     """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
     independent messages.
     """
@@ -341,8 +349,8 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
     shared.is_incremental = incremental.is_incremental(spec.source)
     if shared.is_incremental:
         incremental.check_route(route, instances)
-    if isinstance(spec.source, SplitSource):
-        spec.source.start(context, spec.options, instances[0])
+    if direct is not None:
+        direct.start(context, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
     shared.is_reducing = any(kind.reduces for kind in kinds)
     shared.is_stateful = any(kind.stateful for kind in kinds)

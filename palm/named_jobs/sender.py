@@ -21,6 +21,7 @@ from palm.messaging.jobs.result_wait import ResultWait
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
 from palm.messaging.payloads import form_of_results
 from palm.messaging.steps import client_closed_error, run_steps
+from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import Ending, Inputs, JobStopped, Progress
 from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
@@ -305,12 +306,15 @@ def _warn_of_replaced_bytes(shared: SharedState, endings: list[Ending], payloads
 
 
 def _with_digits(shared: SharedState, ending: Ending, payload: bytes) -> Ending:
-    if (
-        isinstance(ending, PalmError)
-        or ending == payload
-        or not (payload.startswith(b"{") and shared.types.may_lose_digits(payload))
-    ):
+    if isinstance(ending, PalmError) or ending == payload:
         return ending
     if isinstance(ending, bytes):
-        return restore_numbers(ending, payload, shared.types.source)
-    return tuple(restore_numbers(result, payload, shared.types.source) for result in ending)
+        return with_digits([ending], payload, shared.types)[0]
+    return tuple(with_digits(ending, payload, shared.types))
+
+
+def with_digits(results: Sequence[bytes], payload: bytes, types: JobTypes) -> Sequence[bytes]:
+    """Give each long number that a function has passed on as a float the digits that it had in the payload."""
+    if not payload.startswith(b"{") or not types.may_lose_digits(payload):
+        return results
+    return [restore_numbers(result, payload, types.source) for result in results]

@@ -10,19 +10,12 @@ from typing import Callable, Iterator
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest
-from palm.named_jobs.connector import Connector, FileConnector, Source
+from palm.named_jobs.connector import FileConnector, Source
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import Inputs
 from palm.named_jobs.sender import SendOptions, send, send_each
 from palm.named_jobs.shared_state import SharedState, Value
 from palm.ports.journal import Transaction
-
-
-class SplitSource(Connector):
-    """The source of a direct job, which sends its own messages. See `palm.connectors.files.direct`."""
-
-    def start(self, context: SenderContext, options: SendOptions, instance: Instance) -> None:
-        """Check the route's server, given one of its instances. This is called before the first `read`."""
 
 
 class SenderContext:

@@ -10,8 +10,11 @@ from palm.runtime.user_code.process_context import ProcessContext
 
 def serve_splits(instance: ServerInstance, context: ProcessContext) -> None:
     """Call this function before the instance starts."""
-    if instance.settings.allow_files:
-        from palm.connectors.files.direct.worker import SplitQueue  # imported late, because most servers use no files
+    if not instance.settings.allow_files:
+        return
+    # Imported late, because most servers use no files.
+    from palm.direct.worker.queue import SplitQueue
+    from palm.direct.worker.worker import Worker
 
-        instance.invoker.stats_of[SPLIT] = FunctionStats()
-        instance.invoker.queues[SPLIT] = SplitQueue(instance, context.world("files").create_signal)
+    instance.invoker.stats_of[SPLIT] = FunctionStats()
+    instance.invoker.queues[SPLIT] = SplitQueue(Worker(instance, context.world("files").create_signal))

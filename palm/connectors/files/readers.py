@@ -10,7 +10,7 @@ from collections import deque
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import islice, repeat
-from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol
+from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol, Sequence
 
 import msgspec
 
@@ -100,6 +100,24 @@ def open_reader(
         fields = types.payload() or {}
         types.add_source({name: with_base64(fields[name].type) for name in fields} or None)
     return _Lines(text, is_json=format == "jsonl"), format
+
+
+def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[Block, int]]:
+    """Yield blocks and their sizes, up to `count` records or `size_bytes`. An empty block ends the file.
+
+    Ordinary and direct jobs both read with this, so that their chunks end at the same rows.
+    """
+    while count > 0 and size_bytes > 0:
+        block = reader.read(count, size_bytes)
+        payloads: Sequence[Any] = block.records
+        if Unreadable in map(type, payloads):
+            payloads = [record.raw if isinstance(record, Unreadable) else record for record in payloads]
+        block_bytes = sum(map(len, payloads))
+        yield block, block_bytes
+        if not payloads:
+            return
+        count -= len(payloads)
+        size_bytes -= block_bytes
 
 
 @contextmanager

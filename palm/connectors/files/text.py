@@ -133,7 +133,7 @@ class TextFile:
         """Return the current position as a JSON value that can be passed to `seek`. Returns None if the file is not
         seekable.
         """
-        return [self.line_number, hex(self._text.tell())] if self._text.seekable() else None
+        return mark_at(self.line_number, self._text.tell()) if self._text.seekable() else None
 
     def seek(self, offset: Any) -> None:
         self.line_number = offset[0]
@@ -158,6 +158,16 @@ class TextFile:
         if self._is_binary:
             return f"{problem}, and the file does not look like text: {_READ_WHOLE}"
         return f"{problem}: name the file's encoding, for example with encoding='cp1252'"
+
+
+def mark_at(lines: int, offset: int) -> list[Any]:
+    """Return the value of `TextFile.tell` after this many lines, which end at this offset."""
+    return [lines, hex(offset)]
+
+
+def byte_offset_of(mark: Any) -> int:
+    """Return the number of bytes before a value of `TextFile.tell`."""
+    return int(mark[1], 16) % 2**64  # the higher bits are the state of the decoder
 
 
 def _is_same_encoding(detected: str, requested: str) -> bool:

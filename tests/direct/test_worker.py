@@ -5,24 +5,24 @@ from itertools import count
 from unittest.mock import MagicMock
 
 from palm.connectors.files.csv_rows import FileDecisions
-from palm.connectors.files.direct.worker import REMEMBERED_FILES, SplitQueue
+from palm.direct.worker.worker import REMEMBERED_FILES, Worker
 
 
 def test_full_cache_of_decisions_allows_a_thread_switch_after_any_call() -> None:
-    queue = SplitQueue(MagicMock(), MagicMock())
+    worker = Worker(MagicMock(), MagicMock())
     keys = (b"%d" % number for number in count())
 
     def remember_as_another_thread(frame, event: str, argument) -> None:
         if event == "c_return":  # where the interpreter can switch threads
-            queue.remember(next(keys), FileDecisions(None))
+            worker.remember(next(keys), FileDecisions(None))
 
     for _ in range(REMEMBERED_FILES):
-        queue.remember(next(keys), FileDecisions(None))
+        worker.remember(next(keys), FileDecisions(None))
     sys.setprofile(remember_as_another_thread)
     try:
-        queue.remember(b"last", FileDecisions(True))
+        worker.remember(b"last", FileDecisions(True))
     finally:
         sys.setprofile(None)
 
-    assert len(queue.decisions) == REMEMBERED_FILES
-    assert queue.decisions[b"last"].quoting
+    assert len(worker.decisions) == REMEMBERED_FILES
+    assert worker.decisions[b"last"].quoting

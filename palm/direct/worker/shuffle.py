@@ -6,26 +6,29 @@ some partitions of all tables in the order of the input. No process ever holds m
 
 from __future__ import annotations
 
+import posixpath
 from contextlib import suppress
 from contextvars import copy_context
 from copy import copy
 from functools import partial
 from hashlib import blake2b
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from types import GeneratorType
-from typing import Any, Callable, Iterator
+from typing import Any, Callable, Iterable, Iterator
 
 import msgspec
 
-from palm.connectors.files.direct.calls import Block, Calls, Outcome
-from palm.connectors.files.direct.flat_rows import FlatFunction
-from palm.connectors.files.direct.outputs import FILE_BYTES, SinkFiles, file_id
-from palm.connectors.files.direct.ranges import Rows
-from palm.connectors.files.direct.splits import Answer, Failed, FileRange, Request, Slice, WrittenTable
 from palm.core.message import Failure, Status
 from palm.core.reduction.folding import PartialResult, UserCodeError
 from palm.core.reduction.keys import Key, encoding_and_identity
 from palm.core.reduction.tables import Table
+from palm.direct.messages import Answer, Failed, SplitRequest
+from palm.direct.splits import FileRange, Slice, WrittenTable
+from palm.direct.worker.bypass import Bypass
+from palm.direct.worker.flat_rows import FlatFunction
+from palm.direct.worker.outcomes import Block, Outcome
+from palm.direct.worker.ranges import Rows
+from palm.direct.worker.sink_files import FILE_BYTES, SinkFiles, file_id
 from palm.errors import ConnectorError
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.pair_field import BadPair
@@ -48,16 +51,23 @@ TABLE_KEYS = 1 << 17
 class Shuffle(MapFolding):
     """Folds or merges one split. Its tables are in the hidden directory of `sink`."""
 
-    def __init__(self, calls: Calls, name: str, sink: SinkFiles, answer: Answer, flat: FlatFunction | None) -> None:
-        self._outcomes = outcomes = calls.instance.invoker.outcomes
-        self._mapper = outcomes.function("map")
+    def __init__(self, bypass: Bypass, name: str, sink: SinkFiles, answer: Answer, flat: FlatFunction | None) -> None:
+        outcomes = bypass.instance.invoker.outcomes
+        mapper = outcomes.function("map")
         function: Any = outcomes.function(name)  # it takes two values
-        codec, limit = pair_codec_of(self._mapper, function, name), outcomes.config.max_payload_bytes
-        is_cancelled = partial(calls.split.is_cancelled, 0)
-        super().__init__(self._mapper, function, codec, every=0, max_value_bytes=limit, is_cancelled=is_cancelled)
-        self._calls, self._name, self._sink, self._answer, self._flat = calls, name, sink, answer, flat
+        codec = pair_codec_of(mapper, function, name)
+        max_bytes = outcomes.config.max_payload_bytes
+        is_cancelled = partial(bypass.turn.message.is_cancelled, 0)
+        super().__init__(mapper, function, codec, every=0, max_value_bytes=max_bytes, is_cancelled=is_cancelled)
+        self._outcomes = outcomes
+        self._mapper = mapper
+        self._bypass = bypass
+        self._name = name
+        self._sink = sink
+        self._answer = answer
+        self._flat = flat
         finish = options_of(function).finish
-        self._finisher = None if finish is None else Finisher(finish, codec, limit)
+        self._finisher = None if finish is None else Finisher(finish, codec, max_bytes)
         self._is_immutable = codec.is_plain and bytes not in codec.key.scalars | codec.value.scalars
         self._table = PartialResult(0)
         self._first_rows: Rows | None = None
@@ -65,56 +75,71 @@ class Shuffle(MapFolding):
     # -- the first round ----------------------------------------------------------------------------------------------
 
     def run_block(self, rows: Rows) -> list[Outcome]:
+        """Map a block's rows, and fold their pairs into the table. Implements `Shortcut`."""
         self._first_rows = self._first_rows or rows
-        payloads = None if self._flat is None else self._flat.payloads_of(rows)
-        call: Callable[[Any], Any] = self._mapper if payloads is None or self._flat is None else self._flat.method
-        items = enumerate(rows.records if payloads is None else payloads)
-        map_some = partial(self._map_some, self._calls.invocation_for(rows), call, items)
-        outcomes = self._calls.run_in_slices(rows, map_some)
+        call: Callable[[Any], Any] = self._mapper
+        payloads: Iterable[Any] = rows.records
+        if self._flat is not None and (objects := self._flat.payloads_of(rows)) is not None:
+            call = self._flat.method
+            payloads = objects
+        map_slice = partial(self._map_slice, self._bypass.invocation_for(rows), call, enumerate(payloads))
+        outcomes = self._bypass.run_in_slices(rows, map_slice)
         if len(self._table.values) >= TABLE_KEYS or self._table.size_bytes >= FILE_BYTES:
             self.flush()
         return outcomes
 
     def flush(self) -> None:
+        """Write the table, and begin a new one."""
         if self._table.values:
-            assert self._first_rows is not None, "the keys come from rows"
-            parts = self._calls.on_main_thread(self._encode_partitions)
-            name = self._sink.write(lambda file: file.writelines(parts))
-            bounds = pairwise(accumulate(map(len, parts), initial=0))
-            slices = [
-                Slice(name, start, stop, _digest(part)) for (start, stop), part in zip(bounds, parts, strict=True)
-            ]
-            self._answer.tables.append(WrittenTable(file_id(self._first_rows, len(self._answer.tables), name), slices))
-        self._table, self._first_rows = PartialResult(0), None
+            self._write_table()
+        self._table = PartialResult(0)
+        self._first_rows = None
 
-    def _map_some(
+    def _write_table(self) -> None:
+        assert self._first_rows is not None, "the keys come from rows"
+        parts = self._bypass.on_main_thread(self._encode_partitions)
+        name = self._sink.write(lambda file: file.writelines(parts))
+        slices = []
+        start = 0
+        for part in parts:
+            slices.append(Slice(name, start, start + len(part), _digest(part)))
+            start += len(part)
+        self._answer.tables.append(WrittenTable(file_id(self._first_rows, len(self._answer.tables), name), slices))
+
+    def _map_slice(
         self, invocation: Invocation, call: Callable[[Any], Any], items: Iterator[tuple[int, Any]], outcomes: list[Any]
     ) -> None:
         """Map rows until the slice is over. Immutable pairs are checked and folded together, which is much faster."""
-        work, first, calls, is_immutable = self._enter(invocation), len(outcomes), self._calls, self._is_immutable
-        begins, batch = calls.instance.invoker.context.begins, invocation.effect.batch
+        work = self._enter(invocation)
+        bypass = self._bypass
+        is_immutable = self._is_immutable
+        begins = bypass.instance.invoker.context.begins
+        batch = invocation.effect.batch
         cells: list[Any] = []
+        ends: list[Any] = []
         for work.index, item in items:
             if begins is not None:
                 begins(batch.header, batch.sequences[work.index], 1)
+            is_unreadable = type(item) is Unreadable
             context = copy_context()
             try:
                 is_interruptible = True  # see `signal_guard`
-                pairs = [] if (is_unreadable := type(item) is Unreadable) else context.run(call, item)
-                if is_immutable and type(pairs) is list and len(pairs) == 1 and type(pair := pairs[0]) is tuple:
-                    cells += pair if len(pair) == 2 else self._cells_of(pairs)
+                pairs = [] if is_unreadable else context.run(call, item)
+                pair = pairs[0] if type(pairs) is list and len(pairs) == 1 else None
+                if is_immutable and type(pair) is tuple and len(pair) == 2:  # the usual case needs no call
+                    cells += pair
                 else:
                     cells += context.run(self._cells_of, pairs)
                 is_interruptible = False
-                outcomes.append(item if is_unreadable else len(cells))
+                ends.append(item if is_unreadable else len(cells))
             except KeyboardInterrupt:  # as in `MapFolding.add`
                 raise
             except BaseException as error:  # anything else that user code raises fails the row
                 is_interruptible = False  # noqa: F841  # read from the stack
-                outcomes.append(self._map_failure(error))
-            if calls.is_slice_over:
+                ends.append(self._map_failure(error))
+            if bypass.is_slice_over:
                 break
-        outcomes[first:] = copy_context().run(self._fold_cells, cells, outcomes[first:])
+        outcomes += copy_context().run(self._fold_cells, cells, ends)
 
     def _cells_of(self, pairs: Any) -> list[Any]:
         """Return a row's immutable keys and values in turn. Any others are folded at once."""
@@ -130,31 +155,37 @@ class Shuffle(MapFolding):
 
     def _fold_cells(self, cells: list[Any], ends: list[Any]) -> list[Any]:
         """Fold keys and values, and return the rows' outcomes. `ends` has the end of a row's cells, or its error."""
-        codec, keys, values = self._codec, cells[::2], cells[1::2]
+        codec = self._codec
+        keys = cells[::2]
+        values = cells[1::2]
         if set(map(type, ends)) == {int} and codec.key.is_plain(keys) and codec.value.is_plain(values):
             self._add_read(keys, values, codec.size_of(keys), len(msgspec.json.encode(values)))
             return [[]] * len(ends)
         start = 0
         for index, end in enumerate(ends):
-            if type(end) is int:
-                try:
-                    self._add_read(
-                        *codec.read(list(zip(keys[start : end // 2], values[start : end // 2], strict=True)))
-                    )
-                    ends[index] = []
-                except BadPair as error:
-                    ends[index] = self._map_failure(error)
-                start = end // 2
+            if type(end) is not int:
+                continue
+            stop = end // 2
+            try:
+                self._add_read(*codec.read(list(zip(keys[start:stop], values[start:stop], strict=True))))
+                ends[index] = []
+            except BadPair as error:
+                ends[index] = self._map_failure(error)
+            start = stop
         return ends
 
     def _add_read(self, keys: list[Any], values: list[Any], key_bytes: int, value_bytes: int) -> None:
-        table, count = self._table, len(self._table.values)
+        table = self._table
+        old_keys = len(table.values)
         self._fold(table, keys, values, self._key_failed)
-        table.size_bytes += value_bytes + key_bytes * (len(table.values) - count) // (len(keys) or 1)
+        new_keys = len(table.values) - old_keys
+        table.size_bytes += value_bytes + key_bytes * new_keys // max(1, len(keys))
 
     def _encode_partitions(self) -> list[bytes]:
-        table, ranks = self._table, range(len(self._table.values))
-        keys, values = list(table.values), list(table.values.values())
+        table = self._table
+        ranks = range(len(table.values))
+        keys = list(table.values)
+        values = list(table.values.values())
         if not table.failed and self._codec.has_plain(values):
             with suppress(OverflowError):
                 return Columns(self._codec, keys, values, ranks).encode_partitions()
@@ -162,8 +193,27 @@ class Shuffle(MapFolding):
 
     # -- the second round ---------------------------------------------------------------------------------------------
 
-    def merged_blocks(self, request: Request) -> Iterator[Block]:
+    def merged_blocks(self, request: SplitRequest) -> Iterator[Block]:
         """Yield the results of each of the split's partitions."""
+        tables_by_partition = self._read_partitions(request)
+        for partition in request.split.partitions:
+            table = self._bypass.on_main_thread(partial(self._results_of, tables_by_partition.pop(0)))
+            rows = Rows(
+                range=FileRange(partition, name=b"", version="", stop_offset=0),
+                lines=range(len(table.keys)),
+                records=table.values,
+                id_prefix=f"{request.prefix}reduced.{partition}.",
+                mark=None,
+                offsets=(0, 0),
+                runs_to_end=True,
+            )
+            outcomes: list[Outcome] = []
+            for value, has_failed in zip(table.values, table.failed, strict=True):
+                outcomes.append(Failed(Status.FAILED, value) if has_failed else value)
+            yield Block(rows, outcomes)
+
+    def _read_partitions(self, request: SplitRequest) -> list[list[bytes]]:
+        """Return the encoded tables of each partition. They are merged on the way if that can save memory."""
         tables: list[list[bytes]] = [[] for _ in request.split.partitions]
         sizes = [0] * len(tables)
         for slices in request.slices:
@@ -171,46 +221,47 @@ class Shuffle(MapFolding):
                 tables[index].append(part)
                 sizes[index] += len(part)
                 if sizes[index] >= FILE_BYTES + 2 * len(tables[index][0]):
-                    merged = self._calls.on_main_thread(partial(self._merge, tables[index]))
+                    merged = self._bypass.on_main_thread(partial(self._merge, tables[index]))
                     tables[index] = [merged if isinstance(merged, bytes) else encode_table(merged)]
                     sizes[index] = len(tables[index][0])
-        for partition in request.split.partitions:
-            table = self._calls.on_main_thread(partial(self._results_of, tables.pop(0)))
-            lines, prefix = range(len(table.keys)), f"{request.prefix}reduced.{partition}."
-            rows = Rows(FileRange(partition, b"", "", 0), lines, table.values, prefix, None, (0, 0), True)
-            ends = zip(table.values, table.failed, strict=True)
-            yield rows, [Failed(Status.FAILED, value) if has_failed else value for value, has_failed in ends]
+        return tables
 
     def _read(self, slices: list[Slice]) -> list[bytes]:
         """Read adjacent partitions of a table. They may be pickled, so nothing is decoded that has been changed."""
-        location, name, start = self._sink.location, slices[0].name, slices[0].start
-        path = f"{location.root}{self._sink.target.scratch}/{name.rpartition('/')[2]}"
-        data = location.fs.cat_file(path, start=start, end=slices[-1].stop) if start < slices[-1].stop else b""
-        parts = [data[one.start - start : one.stop - start] for one in slices]
-        if [one.digest for one in slices] != list(map(_digest, parts)):
-            raise ConnectorError(
-                f"the table {path} has changed since a worker wrote it: delete the job, and run it again"
-            )
+        location = self._sink.location
+        path = f"{location.root}{self._sink.target.scratch}/{posixpath.basename(slices[0].name)}"
+        start = slices[0].start
+        stop = slices[-1].stop
+        data = location.fs.cat_file(path, start=start, end=stop) if start < stop else b""
+        parts = []
+        for table_slice in slices:
+            part = data[table_slice.start - start : table_slice.stop - start]
+            if _digest(part) != table_slice.digest:
+                raise ConnectorError(
+                    f"the table {path} has changed since a worker wrote it: delete the job, and run it again"
+                )
+            parts.append(part)
         return parts
 
     def _merge(self, tables: list[bytes]) -> Table | bytes:
-        self._enter(self._calls.split)
-        return copy_context().run(self.merge, join_tables(tables), self._key_failed) if any(tables) else Table()
+        self._enter(self._bypass.turn.message)
+        if not any(tables):
+            return Table()
+        return copy_context().run(self.merge, join_tables(tables), self._key_failed)
 
     def _results_of(self, tables: list[bytes]) -> Table:
         merged = self._merge(tables)
         table = decode_tables(merged) if isinstance(merged, bytes) else merged
-        return (
-            table
-            if self._finisher is None
-            else copy_context().run(self._finisher.finish_table, table, self._key_failed)
-        )
+        if self._finisher is None:
+            return table
+        return copy_context().run(self._finisher.finish_table, table, self._key_failed)
 
     # -- both ---------------------------------------------------------------------------------------------------------
 
     def _enter(self, invocation: Invocation) -> Work:
-        CURRENT.set(work := Work(invocation.effect.batch, None, self._outcomes.now, invocation=invocation))
-        RING.set(self._calls.instance.ring)
+        work = Work(invocation.effect.batch, None, self._outcomes.now, invocation=invocation)
+        CURRENT.set(work)
+        RING.set(self._bypass.instance.ring)
         return work
 
     def _map_failure(self, error: BaseException) -> Failure:

@@ -12,13 +12,15 @@ from types import SimpleNamespace
 import pytest
 
 from palm import Files
-from palm.connectors.files.direct import cutting, plan, ranges
-from palm.connectors.files.direct.splits import FileRange, encode_options, version_of
 from palm.connectors.files.locations import Location
 from palm.connectors.files.read_options import ReadOptions
+from palm.direct.client import sizing
+from palm.direct.messages import encode_options
+from palm.direct.splits import FileRange, version_of
+from palm.direct.worker import cutting, ranges, scanning
 from palm.named_jobs.job_types import JobTypes
 from tests.connectors.direct_servers import Shop
-from tests.connectors.test_direct_jobs import write_orders
+from tests.direct.test_direct_jobs import write_orders
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
@@ -47,26 +49,28 @@ def test_pieces_have_the_messages_of_the_whole_file(tmp_path_factory, seed):
     location = Location(str(path), {})
 
     def read(one):
-        blocks = ranges.RangeReader(location, one, request, JobTypes(), stack).blocks(as_columns=rng.random() < 0.5)
+        blocks = ranges.RangeReader(location, one, len(content), request, JobTypes(), stack).blocks(
+            as_columns=rng.random() < 0.5
+        )
         return [(rows.id_of(index), rows.records[index]) for rows in blocks for index in range(len(rows.lines))]
 
     def divide(one, depth):
-        source = ranges.RangeReader(location, one, request, JobTypes(), stack)
+        source = ranges.RangeReader(location, one, len(content), request, JobTypes(), stack)
         splits = cutting.narrow(source) if rng.random() < 0.1 else cutting.cut(source, rng.choice([40, 160, 300]), 3)
         pieces = [piece for split in splits for piece in split.ranges]
         return [part for piece in pieces for part in (divide(piece, depth - 1) if depth else [piece])]
 
-    def noting(name, state):
-        function = getattr(cutting, name)
-        patch.setattr(cutting, name, lambda *arguments: (found := function(*arguments)) and (reach(state) or found))
+    def noting(module, name, state):
+        function = getattr(module, name)
+        patch.setattr(module, name, lambda *arguments: (found := function(*arguments)) and (reach(state) or found))
 
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        patch.setattr(cutting, "SCAN_BYTES", 40)
+        patch.setattr(scanning, "SCAN_BYTES", 40)
         patch.setattr(cutting, "NARROWING_PIECES", 5)
         patch.setattr(ranges, "BLOCK_ROWS", rng.choice([3, 50]))
         patch.setattr(ranges, "BLOCK_CHARS", rng.choice([7, 500]))
-        noting("_scan", "cut by the scan")
-        noting("_read_through", "cut by the reader")
+        noting(scanning, "scan", "cut by the scan")
+        noting(cutting, "_read_through", "cut by the reader")
         whole = FileRange(0, path.name.encode(), version_of(location.file_info(path.name)), len(content))
         assert [message for piece in divide(whole, 2) for message in read(piece)] == read(whole)
 
@@ -78,11 +82,11 @@ def test_scan_ends_after_the_last_well_formed_record(seed):
     records = re.compile(rf'(?:[^"\n]*(?:(?<![^{edge}\n])(?:"[^"]*")+(?![^{edge}\r\n])[^"\n]*)*\n)*')
     for _ in range(200):
         text = "".join(rng.choices(['"', '""', '"a"', "a", "\n", "\n", "\r", delimiter], k=rng.randrange(12)))
-        assert cutting._end_of_records(text.encode(), delimiter) == records.match(text).end(), text
+        assert scanning._length_of_quoted_records(text.encode(), delimiter) == records.match(text).end(), text
 
 
 def test_last_file_is_shared_with_a_worker_that_has_nearly_finished(sim, monkeypatch):
-    monkeypatch.setattr(plan, "MIN_SPLIT_BYTES", 1)
+    monkeypatch.setattr(sizing, "MIN_SPLIT_BYTES", 1)
     sim.serve(Shop, name="shop", instances=2, allow_files=[sim.folder], service_s=0.1)
     for number in range(3):
         write_orders(sim.folder / f"in/{number}.csv", 80)

@@ -26,7 +26,7 @@ import pyarrow.parquet
 import pytest
 
 from palm import Client, Files
-from palm.connectors.files.direct import job, plan
+from palm.direct.client import plan, sizing
 from palm.errors import HandlerFailed
 from palm.testing import Simulation
 from tests.connectors import direct_servers as servers
@@ -36,12 +36,12 @@ from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
 WORKER_LIMITS = {
-    "cutting.SCAN_BYTES": 128,
+    "scanning.SCAN_BYTES": 128,
     "cutting.NARROWING_PIECES": 8,
     "ranges.BLOCK_ROWS": 16,
     "ranges.BLOCK_CHARS": 600,
     "outputs.BATCH_ROWS": 32,
-    "outputs.FILE_BYTES": 2048,
+    "sink_files.FILE_BYTES": 2048,
     "outputs.FULL_ANSWER_ENTRIES": 5,
     "shuffle.TABLE_KEYS": 6,
     "shuffle.FILE_BYTES": 64,
@@ -174,11 +174,10 @@ def write_input(case, root, **storage):
 
 def limit_client(patch, rng):
     split_bytes = rng.choice([200, 600, 600, 2000])
-    for module in job, plan:
-        patch.setattr(module, "MIN_SPLIT_BYTES", 1)
-        patch.setattr(module, "MAX_SPLIT_BYTES", split_bytes)
+    patch.setattr(sizing, "MIN_SPLIT_BYTES", 1)
+    patch.setattr(sizing, "MAX_SPLIT_BYTES", split_bytes)
     patch.setattr(plan, "MERGE_BYTES", 2000)
-    patch.setattr(job, "RUN_S", rng.choice([0.15, 10]))
+    patch.setattr(sizing, "RUN_S", rng.choice([0.15, 10]))
 
 
 def supervise(sim, name, instances):
@@ -205,7 +204,7 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=seed) as sim:
         limit_client(patch, rng)
         for constant, value in WORKER_LIMITS.items():
-            patch.setattr(f"palm.connectors.files.direct.{constant}", value)
+            patch.setattr(f"palm.direct.worker.{constant}", value)
         write_input(case, sim.folder)
         sim.serve(SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[sim.folder])
         supervise(sim, name, instances)
@@ -219,7 +218,8 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
                 sim.freeze(target, rng.choice([1, 8, 30])) if fault == "freeze" else getattr(sim, fault)(target)
             reach("a fault")
 
-        # A third crash would make a dead letter of a harmless row in either kind of job.
+        # Limit in docs/guarantees.md: "An instance that is frozen or cut off until its lease expires counts as dead
+        # too, so three unrelated faults can make a dead letter of a harmless message."
         faults = rng.sample(
             ["freeze", "drain", "client", "client", *["crash"] * 2 * (not is_poisoned)], rng.randrange(1, 5)
         )
@@ -239,7 +239,8 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
     """Two workers of each server, with small limits and their own credentials for S3."""
     folder = tmp_path_factory.mktemp("direct")
     credentials = {"key": "worker", "secret": "secret", "endpoint_url": running_store.url}
-    lines = ["import fsspec.config", "from palm.connectors.files.direct import cutting, outputs, ranges, shuffle"]
+    modules = sorted({constant.partition(".")[0] for constant in WORKER_LIMITS})
+    lines = ["import fsspec.config", f"from palm.direct.worker import {', '.join(modules)}"]
     lines += [f"{constant} = {value}" for constant, value in WORKER_LIMITS.items()]
     lines += [f"fsspec.config.conf['s3'] = {credentials}", Path(servers.__file__).read_text().replace("from __f", "#")]
     (folder / "servers.py").write_text("\n".join(lines))

@@ -1,11 +1,11 @@
 """The requests that the client of a direct job sends to workers, and their answers. All are encoded as MessagePack.
 
-The journal stores splits, files and tables in the same form, so a change to these is a change to its schema.
+Clients and workers of different releases exchange them. A decoder ignores the fields that it does not know, so a new
+field needs a default that means what the earlier releases do.
 """
 
 from __future__ import annotations
 
-import os
 from dataclasses import fields
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -14,73 +14,13 @@ from uuid import UUID
 
 from msgspec import Struct
 
-from palm.connectors.files.locations import FileInfo
 from palm.connectors.files.read_options import Format, ReadOptions
+from palm.direct.splits import Slice, Split, WrittenFile, WrittenTable
 from palm.errors import BadRequest
 
 _CLASSES: tuple[Any, ...] = (bool, int, float, str, bytes, dict, list, Decimal, UUID, date, datetime, time, timedelta)
 _COLUMN_TYPES = {cls.__name__: cls for cls in _CLASSES} | {f"{cls.__name__} | None": cls | None for cls in _CLASSES}
 """The values of `types=` that can be sent by name. Pickle would let a client run any code in a worker."""
-
-
-class Position(Struct, frozen=True):
-    """The place in a file from which its messages are read.
-
-    Attributes:
-        line: The messages that begin before this line are left out. In a Parquet file, it is the number of a row.
-        mark: The reader's offset at or before that line, or None to read from the beginning.
-        offset: Roughly how many bytes precede the line. It serves only to balance the work and to show progress.
-    """
-
-    line: int = 0
-    mark: Any = None
-    offset: int = 0
-
-
-class FileRange(Struct, frozen=True):
-    """The messages of one file from `start` up to `stop_line`, or to the end if that is None.
-
-    Attributes:
-        number: The file's index in the job's input.
-        name: The file's name, as bytes because it need not be valid Unicode.
-        done: The lines in the range that an earlier split has finished out of order.
-    """
-
-    number: int
-    name: bytes
-    version: str
-    stop_offset: int
-    start: Position = Position()
-    stop_line: int | None = None
-    done: list[int] = []
-
-    @property
-    def file(self) -> str:
-        return os.fsdecode(self.name)
-
-    @property
-    def size_bytes(self) -> int:
-        return max(1, self.stop_offset - self.start.offset)
-
-
-class Split(Struct, frozen=True):
-    """One message of a direct job: ranges of the input, or the partitions of a map-reduce that are to be merged.
-
-    Attributes:
-        is_suspect: Whether it is a part of a split that has crashed workers.
-        is_single: Whether it is such a part with only one message, and so cannot be narrowed down.
-        evidence: The reason, if delivery has given the split up. The worker must then not call the function.
-    """
-
-    ranges: list[FileRange] = []
-    partitions: list[int] = []
-    is_suspect: bool = False
-    is_single: bool = False
-    evidence: str = ""
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(one.size_bytes for one in self.ranges)
 
 
 class Target(Struct, frozen=True):
@@ -95,16 +35,7 @@ class Target(Struct, frozen=True):
     schema: bytes | None
 
 
-class Slice(Struct, frozen=True, array_like=True):
-    """One partition of a table, in a file of the hidden directory."""
-
-    name: str
-    start: int
-    stop: int
-    digest: bytes
-
-
-class Request(Struct, frozen=True, kw_only=True):
+class SplitRequest(Struct, frozen=True, kw_only=True):
     """A split, and everything else that a worker needs to run it.
 
     Attributes:
@@ -157,22 +88,6 @@ class FailedRow(Struct, frozen=True):
     rejected: dict[int, str] = {}
 
 
-class WrittenFile(Struct, frozen=True):
-    """A file in the hidden directory of a sink. `id` replaces `{id}` in its final name."""
-
-    sink: int
-    name: str
-    id: str
-    schema: bytes | None = None
-
-
-class WrittenTable(Struct, frozen=True):
-    """A table of a map-reduce, with a slice for each partition. Tables sort by `id` in the order of the input."""
-
-    id: str
-    slices: list[Slice]
-
-
 class Problem(Struct, frozen=True):
     """The reason why a worker could not run a split. If `is_local`, another worker may be able to."""
 
@@ -193,11 +108,6 @@ class Answer(Struct, kw_only=True):
     rest: list[Split] = []
     types: bytes = b"[null,null]"
     ran_s: float = 0
-
-
-def version_of(file: FileInfo) -> str:
-    # An object store's listing can have more precise times than its answer about one object.
-    return f"{file.size} bytes, {file.etag or file.written_at}"
 
 
 def encode_options(options: ReadOptions) -> dict[str, Any]:

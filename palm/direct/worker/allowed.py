@@ -22,8 +22,10 @@ class AllowedFiles:
     def locate(self, url: str, *, is_output: bool = False) -> Location:
         """Check a path or glob, and open it with the worker's own credentials."""
         *outer, last = url.split("::") if is_chained(url) else [url]
-        for part in [*(part for part in outer if is_output or not part.startswith(_ARCHIVES)), last]:
-            self._check(part)
+        for part in outer:
+            if is_output or not part.startswith(_ARCHIVES):
+                self._check(part)
+        self._check(last)
         return Location(url, {}, is_output=is_output)
 
     def check_name(self, url: str, location: Location, name: str) -> None:
@@ -32,10 +34,14 @@ class AllowedFiles:
             self._check(location.root + name)
             return
         first = url.partition("::")[0] if is_chained(url) else url
-        if not first.startswith(_ARCHIVES):
-            first = first.partition("?")[0] if location.is_http else first
-            is_directory = not first.endswith(location.pattern)
-            self._check((f"{first.rstrip('/')}/" if is_directory else first.removesuffix(location.pattern)) + name)
+        if first.startswith(_ARCHIVES):
+            return
+        if location.is_http:
+            first = first.partition("?")[0]
+        if first.endswith(location.pattern):
+            self._check(first.removesuffix(location.pattern) + name)
+        else:  # the URL names a directory
+            self._check(f"{first.rstrip('/')}/{name}")
 
     def _check(self, url: str) -> None:
         parts = _components(url)

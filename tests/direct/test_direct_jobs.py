@@ -15,7 +15,7 @@ import pytest
 
 import palm
 from palm import ConnectorError, Files, Forbidden, JobChanged, Table
-from palm.connectors.files.direct.allowed import AllowedFiles
+from palm.direct.worker.allowed import AllowedFiles
 from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
 from palm.server.other_languages import server_class
 from palm.testing import Simulation
@@ -134,8 +134,8 @@ def test_workers_that_may_not_use_the_files_get_no_rows(sim, job):
     write_orders(sim.folder / "in.csv", 300)
     [old, wrong, _] = sim.serve(Shop, name="shop", instances=3, allow_files=[sim.folder])
     sim.run(1)
-    wrong.serving.invoker.queues["_split"].allowed = AllowedFiles(["/elsewhere"])
-    old.serving.invoker.queues["_split"].allowed = AllowedFiles(["/elsewhere"])
+    wrong.serving.invoker.queues["_split"].worker.allowed = AllowedFiles(["/elsewhere"])
+    old.serving.invoker.queues["_split"].worker.allowed = AllowedFiles(["/elsewhere"])
     assert job().ledger.delivered == len(rows_in(sim.folder / "out")) == 300
     assert sim.count("handling", who="shop[2]") == 300
 
@@ -336,7 +336,7 @@ class Paced(palm.RegisteredServer):
 
 
 def test_worker_that_is_done_with_its_half_of_a_file_helps_a_slower_one(sim, job, monkeypatch):
-    monkeypatch.setattr("palm.connectors.files.direct.job.MIN_SPLIT_BYTES", 1)
+    monkeypatch.setattr("palm.direct.client.sizing.MIN_SPLIT_BYTES", 1)
     paces = cycle([0.02, 0.04])
     sim.serve(lambda: Paced(next(paces)), name="shop", instances=2, allow_files=[sim.folder], service_s=0)
     write_orders(sim.folder / "in.csv", 450)

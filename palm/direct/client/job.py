@@ -1,0 +1,122 @@
+"""`DirectJob` checks that a job can run directly, and then leads it through its rounds of splits."""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import partial
+from typing import Any, Sequence
+
+from palm.connectors.files.connector import Files, FilesInternals
+from palm.core.kinds import kind_named
+from palm.core.message import Instance
+from palm.core.route import Branching, Route
+from palm.direct.client.failures import load_failed_keys
+from palm.direct.client.plan import Plan
+from palm.direct.client.publisher import Publisher
+from palm.direct.client.sender import SplitSender
+from palm.direct.client.workers import Workers
+from palm.direct.messages import encode_options
+from palm.errors import BadRequest
+from palm.named_jobs.direct_run import DirectRun
+from palm.named_jobs.sender_context import SenderContext
+
+REPORT_INTERVAL_S = 1.0
+
+log = logging.getLogger("palm.client.progress")
+
+
+class DirectJob:
+    """Implements `DirectEngine` for files. Raises BadRequest if the job cannot run directly."""
+
+    def __init__(self, source: Any, route: Route, sinks: Sequence[Any]) -> None:
+        for connector in (source, *sinks):
+            if not isinstance(connector, Files):
+                raise _refusal(f"reads and writes only Files, and not {type(connector).__name__}")
+        if isinstance(route, Branching) or any(stage.server != route[0].server for stage in route):
+            raise _refusal("runs on one server, without branches", "run a job for each server")
+        for stage in route:
+            if stage.function.startswith("_"):
+                raise _refusal(f"cannot call {stage}")
+        encode_options(FilesInternals(source).read_options)  # checks that the workers can receive them
+        self._source: Files = source
+        self._route = route
+        self._sinks = list[Files](sinks)
+
+    def prepare(self, context: SenderContext, instance: Instance) -> None:
+        kind = kind_named(instance.class_name)
+        if instance.every:
+            raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name} with every")
+        if not kind.runs_directly:
+            raise _refusal(f"cannot use {self._route[0]}, which is a {kind.name}")
+        if not kind.maps:
+            return
+        if not self._sinks or len(self._route) > 1:
+            raise _refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
+        _raise_failed_key_later(context)
+
+    def run(self, run: DirectRun, context: SenderContext) -> None:
+        shared = context.shared
+        workers = Workers(shared, self._route[0].server)
+        workers.check_any_allowed()
+        self._source.open(run.job)
+        source = FilesInternals(self._source)
+        plan = Plan(context, source.locate_input(), len(workers))
+        publisher = Publisher(shared, plan, self._sinks)
+        sender = SplitSender(context, run.options, source, plan, workers, publisher)
+        shared.spawn("sender", sender.run)
+
+        _finish_round(context, plan, workers, publisher)
+        if shared.is_reducing:
+            sender.add(plan.add_merges(len(workers)))
+            _finish_round(context, plan, workers, publisher)
+            _raise_failed_key_later(context)
+
+
+def _finish_round(context: SenderContext, plan: Plan, workers: Workers, publisher: Publisher) -> None:
+    """Publish files as they are committed, and log the progress, until no split is left."""
+    shared = context.shared
+    progress = _ProgressLog(plan)
+    while True:
+        shared.wait(lambda: plan.unpublished or not plan.splits, REPORT_INTERVAL_S)
+        with shared.changed:
+            is_finished = not plan.splits
+        publisher.publish_committed()
+        workers.refresh()
+        if is_finished:
+            shared.flush()  # the sinks may delete their hidden directories next
+            return
+        workers.check_still_allowed()
+        progress.report()
+
+
+class _ProgressLog:
+    """Logs the progress if it has changed, at most once in `REPORT_INTERVAL_S`."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._reported_at = time.monotonic()
+        self._reported_rows = 0
+
+    def report(self) -> None:
+        now = time.monotonic()
+        rows = self._plan.rows
+        if now - self._reported_at < REPORT_INTERVAL_S or rows == self._reported_rows:
+            return
+        self._reported_at = now
+        self._reported_rows = rows
+        log.info("%s rows, %d%% of the input", f"{rows:,}", 100 * self._plan.share_done)
+
+
+def _raise_failed_key_later(context: SenderContext) -> None:
+    """Make the run raise the error of a map-reduce's first failed key, once the other keys have been written."""
+    failed_keys = context.read(partial(load_failed_keys, context.id))
+    if failed_keys:
+        _, error = failed_keys[0]
+        context.shared.late_error = error
+
+
+def _refusal(reason: str, remedy: str = "") -> BadRequest:
+    if remedy:
+        return BadRequest(f"a direct job {reason}: {remedy}, or omit direct=True")
+    return BadRequest(f"a direct job {reason}: omit direct=True")

@@ -1,0 +1,104 @@
+"""The client's side of a direct job's sinks. It checks the files that workers have written, and moves them into place
+once they are committed.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from functools import partial
+from typing import Sequence
+
+from palm.connectors.files.connector import Files, FilesInternals
+from palm.connectors.files.file_sink import FileSink
+from palm.direct.client.plan import Plan
+from palm.direct.messages import Target
+from palm.direct.splits import WrittenFile
+from palm.errors import ConnectorError
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.shared_state import SharedState
+from palm.payloads.column_types import kind_of, scalars_in
+
+
+@dataclass(slots=True)
+class _OpenSink:
+    files: Files
+    sink: FileSink
+    schema: bytes | None
+    """The schema of a Parquet folder, once it has one."""
+
+
+class Publisher:
+    """The open sinks of one run.
+
+    Attributes:
+        needs_schema: Whether the first results must settle the schema of a Parquet folder before other splits write.
+    """
+
+    def __init__(self, shared: SharedState, plan: Plan, sinks: Sequence[Files]) -> None:
+        self._shared = shared
+        self._plan = plan
+        self._sinks: list[_OpenSink] = []
+        for files in sinks:
+            sink = FilesInternals(files).file_sink
+            assert sink is not None, "the named job has opened its sinks"
+            self._sinks.append(_OpenSink(files, sink, sink.stored_schema()))
+        lacks_schema = any(opened.sink.is_parquet_folder and not opened.schema for opened in self._sinks)
+        self.needs_schema = lacks_schema and _has_open_types(shared.types)
+
+    def targets(self) -> list[Target]:
+        """Describe the sinks for a worker."""
+        return [_target_for(opened) for opened in self._sinks]
+
+    def accepts(self, files: list[WrittenFile]) -> bool:
+        """Check an answer's files before their commit. Returns False if another split has given a folder a different
+        schema meanwhile, so that this one must run again.
+        """
+        # The last file has the widest schema, which the earlier ones then fit.
+        return all(self._accepts(file) for file in reversed(files))
+
+    def publish_committed(self) -> None:
+        """Commit the answers that have arrived, and publish their files. Repeating this after a crash is harmless."""
+        with self._shared.changed:
+            unpublished = dict(self._plan.unpublished)
+        if not unpublished:
+            return
+        self._shared.flush()
+        for files in unpublished.values():
+            for file in files:
+                self._sinks[file.sink].sink.publish(file.name, file.id)
+        self._plan.forget_published(list(unpublished))
+
+    def _accepts(self, file: WrittenFile) -> bool:
+        shared = self._shared
+        opened = self._sinks[file.sink]
+        if os.path.basename(file.name) != file.name or not opened.sink.has_attempt(file.name):
+            shared.transact(shared.check_owner, read_only=True)  # a new owner may have finished the job
+            raise ConnectorError(f"a worker's file {file.name!r:.80} is missing from {opened.files}")
+        if file.schema is None or file.schema == opened.schema:
+            return True
+        shared.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
+        is_accepted = shared.retry(partial(opened.sink.adopt_schema, file.schema))
+        opened.schema = shared.retry(opened.sink.stored_schema)
+        return is_accepted
+
+
+def _target_for(opened: _OpenSink) -> Target:
+    delimiter, spreadsheet = opened.sink.csv_options
+    return Target(
+        url=FilesInternals(opened.files).url,
+        description=opened.files.describe(),
+        scratch=opened.sink.scratch,
+        format=opened.sink.format,
+        delimiter=delimiter,
+        spreadsheet=spreadsheet,
+        schema=opened.schema,
+    )
+
+
+def _has_open_types(types: JobTypes) -> bool:
+    """Whether the return hint leaves a column's type, digits or time zone to the first results."""
+    if types.has_untyped_results():
+        return True
+    kinds = {kind_of(scalar) for scalar in scalars_in(types.declared_columns())}
+    return "decimal" in kinds or "timestamp" in kinds

@@ -1,0 +1,226 @@
+"""Sends splits to the workers, one for each, and passes their answers to the plan.
+
+The splits are the messages of an ordinary job, which finds the workers and resends a split whose worker is lost.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from dataclasses import dataclass, fields
+from itertools import count
+from typing import Any, NamedTuple, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from palm.connectors.files.connector import FilesInternals
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.core.message import Peer
+from palm.core.route import Route, Stage
+from palm.core.text.names import SPLIT
+from palm.direct.client import sizing
+from palm.direct.client.plan import Plan
+from palm.direct.client.publisher import Publisher
+from palm.direct.client.workers import Workers
+from palm.direct.messages import Answer, Problem, SplitRequest, encode_options
+from palm.direct.splits import Split
+from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
+from palm.messaging.core import ClientCore
+from palm.messaging.jobs.runner import JobRunner, MessageMetadata
+from palm.named_jobs.progress import Ending, Inputs
+from palm.named_jobs.sender import Segment, SendOptions
+from palm.named_jobs.sender_context import SenderContext
+
+_ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadRequest}
+"""The exception for each `Problem.error_class` that is not a `ConnectorError`."""
+
+
+class _Sent(NamedTuple):
+    key: bytes
+    sent_at: float
+
+
+class SplitSender:
+    """Sends the splits of one run. Its state changes only under `SharedState.changed`.
+
+    Splits stay here until a worker is free, because the size that suits one depends on how many are left.
+    """
+
+    def __init__(
+        self,
+        context: SenderContext,
+        options: SendOptions,
+        source: FilesInternals,
+        plan: Plan,
+        workers: Workers,
+        publisher: Publisher,
+    ) -> None:
+        self._shared = context.shared
+        self._route = context.route
+        self._options = options
+        self._source = source
+        self._plan = plan
+        self._workers = workers
+        self._publisher = publisher
+        self._pace = sizing.Pace()
+        self._queue = deque(plan.splits)
+        """The keys of the splits that have not been sent, the next one first."""
+        self._in_flight: dict[int, _Sent] = {}
+        """The splits that have been sent, by their sequence numbers."""
+        self._sequences = count()
+
+    def add(self, keys: list[bytes]) -> None:
+        """Queue splits of the plan, ahead of all others."""
+        with self._shared.changed:
+            self._queue.extendleft(reversed(keys))
+            self._shared.changed.notify_all()
+
+    def run(self) -> None:
+        """Send splits until the job's input has ended."""
+        first = self._next_inputs()
+        if first is None:
+            return
+        route = (Stage(self._route[0].server, SPLIT),)
+        options = _SplitOptions.of(self._options, self._workers)
+        segment = Segment(self._shared, route, options, first, self._next_inputs, sends_records=False)
+        segment.run(self._on_endings)
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+
+    def _next_inputs(self) -> Inputs | None:
+        """Wait until a worker is free, and return the next split."""
+        shared = self._shared
+        with shared.changed:
+            shared.wait(lambda: shared.has_all_inputs or self._can_send())
+            if not self._queue:
+                return None
+            key = self._queue.popleft()
+            request = self._request_for(self._plan.splits[key])
+            sequence = next(self._sequences)
+            self._in_flight[sequence] = _Sent(key, time.monotonic())
+        return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
+
+    def _can_send(self) -> bool:
+        if not self._queue:
+            return False
+        if not self._in_flight:  # even without a worker, so that the job waits for one like any other
+            return True
+        return not self._is_probing and len(self._in_flight) < len(self._workers.usable)
+
+    @property
+    def _is_probing(self) -> bool:
+        """Whether the next results must settle the schema of a Parquet folder, before other splits write."""
+        writes_results = self._plan.is_merging or not self._shared.is_reducing
+        return self._publisher.needs_schema and writes_results
+
+    def _request_for(self, split: Split) -> SplitRequest:
+        shared = self._shared
+        workers = len(self._workers)
+        # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
+        left_bytes = self._plan.left_bytes - self._estimate_read_bytes()
+        share_bytes = self._pace.share_bytes(left_bytes, workers)
+        return SplitRequest(
+            split=split,
+            prefix=shared.prefix,
+            functions=[stage.function for stage in self._route],
+            url=self._source.url,
+            options=encode_options(self._source.read_options),
+            text_columns=self._plan.inputs.text_columns,
+            types=shared.types.dump(),
+            targets=self._publisher.targets(),
+            deadline_s=self._options.deadline,
+            max_payload_bytes=shared.core.max_payload_bytes,
+            run_s=sizing.FIRST_RUN_S if self._is_probing else self._pace.run_s(share_bytes, workers),
+            piece_bytes=sizing.piece_bytes(split, share_bytes),
+            max_pieces=max(2, workers),
+            slices=self._plan.slices_of(split.partitions),
+        )
+
+    def _estimate_read_bytes(self) -> float:
+        """Return how much of the splits in flight the workers have probably done."""
+        now = time.monotonic()
+        read_bytes = 0.0
+        for sent in self._in_flight.values():
+            split = self._plan.splits.get(sent.key)
+            if split is not None:  # otherwise its answer has just been committed
+                read_bytes += min(split.size_bytes, self._pace.bytes_per_s * (now - sent.sent_at))
+        return read_bytes
+
+    # -- answers ------------------------------------------------------------------------------------------------------
+
+    def _on_endings(self, _: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
+        for sequence, ending in zip(sequences, endings, strict=True):
+            next_keys = self._on_ending(self._in_flight[sequence].key, ending)
+            with self._shared.changed:
+                del self._in_flight[sequence]
+                self.add(next_keys)
+
+    def _on_ending(self, key: bytes, ending: Ending) -> list[bytes]:
+        """Commit the end of an attempt, and return the keys of the splits to send next."""
+        split = self._plan.splits[key]
+        if isinstance(ending, DeadLettered) and not split.evidence:
+            # A worker will divide the split without running it, to find the row that is to blame.
+            return self._plan.replace_split(key, [replace(split, evidence=ending.evidence)])
+        if isinstance(ending, PalmError):
+            raise ending
+        assert isinstance(ending, bytes), "a split has one result"
+        answer = msgspec.msgpack.decode(ending, type=Answer)
+        if answer.problem is not None:
+            self._on_problem(key, Peer(answer.peer), answer.problem)
+            return [key]
+        if not self._publisher.accepts(answer.files):
+            return [key]
+        rest = self._rest_of(split, answer)
+        if answer.ran_s and self._is_probing:
+            self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
+        self._shared.types.add_dumped(answer.types)
+        return self._plan.commit_answer(key, rest, answer)
+
+    def _rest_of(self, split: Split, answer: Answer) -> list[Split]:
+        """Learn the function's speed from an answer, and divide the rest of its split among the workers."""
+        if not answer.ran_s or not split.ranges:
+            return answer.rest
+        if not split.is_suspect:  # such a split is too small to show the speed
+            rest_bytes = sum(rest.size_bytes for rest in answer.rest)
+            self._pace.record(split.size_bytes - rest_bytes, answer.ran_s)
+        share_bytes = self._pace.share_bytes(self._plan.left_bytes, len(self._workers))
+        groups: list[Split] = []
+        for rest in answer.rest:
+            groups += sizing.grouped(rest, share_bytes)
+        return groups
+
+    def _on_problem(self, key: bytes, peer: Peer, problem: Problem) -> None:
+        """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
+        if problem.error_class == "JobChanged":
+            self._plan.check_files()
+        self._workers.refresh()
+        with self._shared.changed:
+            self._workers.avoid(peer)
+            if not problem.is_local or not self._workers.usable:
+                error = _ERRORS.get(problem.error_class, ConnectorError)(problem.text)
+                self._plan.forget_unread(key)
+                self._shared.stop(error)  # under the lock, or the job could find no splits left, and finish
+                raise error
+        self._shared.warn(f"the worker {peer} gets no splits for now: {problem.text}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SplitOptions(SendOptions):
+    """The options of the ordinary job whose messages are the splits."""
+
+    workers: Workers
+
+    @classmethod
+    def of(cls, options: SendOptions, workers: Workers) -> _SplitOptions:
+        values: dict[str, Any] = {field.name: getattr(options, field.name) for field in fields(options)}
+        values["deadline"] = None  # it applies to each row
+        return cls(workers=workers, **values)
+
+    def create_runner(
+        self, core: ClientCore, payloads: Any, route: Route, metadata: MessageMetadata | None = None
+    ) -> JobRunner:
+        runner = SendOptions.create_runner(self, core, payloads, route, metadata)
+        runner.spec.avoided = self.workers.avoided
+        runner.encoder.max_bytes = PAYLOAD_CEILING_BYTES
+        return runner

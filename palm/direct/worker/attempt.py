@@ -1,0 +1,201 @@
+"""One attempt at a split: the worker checks the request, and then either divides the split or runs its rows."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from contextlib import closing
+from math import ceil
+from typing import Iterable
+
+import msgspec
+
+from palm.connectors.files.locations import without_secrets
+from palm.core.message import Failure, Status
+from palm.core.route import Stage
+from palm.direct.messages import Answer, Failed, SplitRequest
+from palm.direct.splits import Split
+from palm.direct.worker import cutting
+from palm.direct.worker.bypass import Bypass
+from palm.direct.worker.calls import Calls
+from palm.direct.worker.flat_rows import FlatRunner, flat_function
+from palm.direct.worker.inputs import SplitInput
+from palm.direct.worker.outcomes import Block, Outcome
+from palm.direct.worker.outputs import Outputs
+from palm.direct.worker.problems import Refused, Step
+from palm.direct.worker.ranges import Rows
+from palm.direct.worker.rest import Rest
+from palm.direct.worker.row_messages import RowMessages
+from palm.direct.worker.shuffle import Shuffle
+from palm.direct.worker.sink_files import SinkFiles
+from palm.direct.worker.turn import Turn
+from palm.direct.worker.worker import Worker
+from palm.errors import PACKAGE, ConnectorError, Forbidden
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.unreadable import Unreadable
+from palm.runtime.user_code.queues.invocation import Invocation
+from palm.wire.failure import encode_failure
+
+
+class Attempt:
+    """An attempt at the split that has arrived in `message`. It keeps `step` up to date for the text of an error."""
+
+    def __init__(self, worker: Worker, message: Invocation, request: SplitRequest, step: Step) -> None:
+        self._worker = worker
+        self._instance = worker.instance
+        self._message = message
+        self._request = request
+        self._step = step
+        self._route = tuple(Stage(worker.instance.name, function) for function in request.functions)
+        self._types = JobTypes(self._route, lambda stage: worker.columns[stage.function])
+        self._types.source, self._types.marked = msgspec.json.decode(request.types)
+        self._answer = Answer()
+
+    def run(self) -> Answer | None:
+        """Return None if the split must go to another instance."""
+        self._step.is_checking = True
+        self._check_functions()
+        if not all(map(self._instance.can_run, self._request.functions)):
+            return None
+        source = SplitInput(self._worker, self._request, self._types, self._step)
+        sinks = self._open_sinks()
+        self._step.is_checking = False
+
+        pieces = self._divide(source)
+        if pieces:
+            return Answer(rest=pieces)
+        began = self._instance.host.now()
+        self._run_rows(source, sinks)
+        self._answer.types = self._types.dump()
+        self._answer.ran_s = (self._instance.host.now() - began + 1) / 1e9  # never 0, which would mean a cut
+        return self._answer
+
+    # -- checks -------------------------------------------------------------------------------------------------------
+
+    def _check_functions(self) -> None:
+        instance = self._instance
+        header = self._message.effect.batch.header
+        kind = instance.settings.traits.kind
+        lacks_place_for_tables = kind.maps and not self._request.targets
+        if not kind.runs_directly or len(header.route) > 1 or lacks_place_for_tables:
+            raise Refused(f"a {kind.name} cannot run this job directly")
+        for stage, function in enumerate(self._request.functions):
+            if function not in instance.functions:
+                raise Refused(f"the worker has no function {function!r}")
+            code = getattr(inspect.unwrap(instance.functions[function]), "__code__", None)
+            if code is not None and code.co_filename.startswith(PACKAGE):  # it stands for a function in another program
+                raise Refused("a direct job needs a server that is written in Python: omit direct=True")
+            if reason := instance.denial_reason(dataclasses.replace(header, route=self._route, stage=stage)):
+                raise Forbidden(reason)
+
+    def _open_sinks(self) -> list[SinkFiles]:
+        if self._request.targets:
+            self._types.fetch_result()
+        sinks = []
+        for index, target in enumerate(self._request.targets):
+            self._step.begin(f"{without_secrets(target.url)} cannot be written", is_checking=True)
+            sinks.append(SinkFiles(index, target, self._worker.allowed, self._types, self._answer))
+        return sinks
+
+    # -- dividing -----------------------------------------------------------------------------------------------------
+
+    def _divide(self, source: SplitInput) -> list[Split]:
+        """Return the pieces that replace the split, or none if it is to run here."""
+        request = self._request
+        split = request.split
+        if split.partitions and split.evidence:
+            raise ConnectorError(f"the tables of the map-reduce cannot be merged: {split.evidence}")
+        if split.ranges and not split.is_single and self._has_crashed_workers():
+            return self._narrow(source)
+        if not request.piece_bytes:
+            return []
+        with source.open(split.ranges[0]) as opened:
+            if opened.runs_to_end:
+                return []
+            pieces = cutting.cut(opened, request.piece_bytes, request.max_pieces)
+        return pieces if len(pieces) > 1 else []
+
+    def _has_crashed_workers(self) -> bool:
+        split = self._request.split
+        harmless_crashes = 0 if split.is_suspect else 1  # the first crash is usually not the fault of the split
+        return bool(split.evidence) or len(self._message.effect.batch.deaths) > harmless_crashes
+
+    def _narrow(self, source: SplitInput) -> list[Split]:
+        ranges = self._request.split.ranges
+        if len(ranges) == 1:
+            with source.open(ranges[0]) as opened:
+                return cutting.narrow(opened)
+        size = ceil(len(ranges) / cutting.NARROWING_PIECES)
+        return [Split(ranges[start : start + size], is_suspect=True) for start in range(0, len(ranges), size)]
+
+    # -- running ------------------------------------------------------------------------------------------------------
+
+    def _run_rows(self, source: SplitInput, sinks: list[SinkFiles]) -> None:
+        instance = self._instance
+        request = self._request
+        turn = Turn(instance, self._message, request)
+        messages = RowMessages(instance, self._message.effect.batch.header, request, self._worker.numbers)
+        signal = self._worker.create_signal()
+        outputs = Outputs(self._answer, sinks, self._types, instance.signatures[request.functions[-1]].declared.result)
+        with (
+            closing(Calls(instance, request.functions, turn, messages, signal)) as calls,
+            closing(Bypass(instance, request.functions[0], turn, messages, signal)) as bypass,
+        ):
+            if request.split.evidence:
+                self._write(calls.run(source.blocks(as_columns=False), self._dead_letters), outputs, calls, turn)
+            elif instance.settings.traits.kind.maps:
+                self._run_map_reduce(source, sinks[0], outputs, calls, bypass)
+            else:
+                self._run_functions(source, outputs, calls, bypass)
+
+    def _run_functions(self, source: SplitInput, outputs: Outputs, calls: Calls, bypass: Bypass) -> None:
+        name = self._request.functions[0]
+        flat = flat_function(self._instance.functions[name], name) if self._may_bypass_scheduler() else None
+        shortcut = None
+        if flat is not None:
+            runner = FlatRunner(bypass, name, flat)
+            outputs.flat_fields = runner.result_fields
+            shortcut = runner.run_block
+        self._write(calls.run(source.blocks(as_columns=flat is not None), shortcut), outputs, calls, bypass.turn)
+
+    def _may_bypass_scheduler(self) -> bool:
+        instance = self._instance
+        name, *later_functions = self._request.functions
+        if later_functions or self._request.deadline_s is not None:
+            return False
+        if instance.invoker.context.begins is not None:  # the simulator and recordings time each message
+            return False
+        return instance.capacities[name].is_plain and not instance.settings.traits.kind.names_branches
+
+    def _run_map_reduce(
+        self, source: SplitInput, sink: SinkFiles, outputs: Outputs, calls: Calls, bypass: Bypass
+    ) -> None:
+        flat = flat_function(self._instance.invoker.outcomes.function("map"), "map")
+        shuffle = Shuffle(bypass, self._request.functions[0], sink, self._answer, flat)
+        if self._request.split.partitions:
+            blocks = shuffle.merged_blocks(self._request)
+        else:
+            blocks = calls.run(source.blocks(as_columns=flat is not None), shuffle.run_block)
+        self._write(blocks, outputs, calls, bypass.turn)
+        shuffle.flush()
+
+    def _dead_letters(self, rows: Rows) -> list[Outcome]:
+        """Give up the rows that have crashed too many workers. Implements `Shortcut`."""
+        failure = encode_failure(Failure("WORKER_LOST", "WorkerLost", self._request.split.evidence))
+        dead_letter = Failed(Status.DEAD_LETTERED, failure)
+        return [record if isinstance(record, Unreadable) else dead_letter for record in rows.records]
+
+    def _write(self, blocks: Iterable[Block], outputs: Outputs, calls: Calls, turn: Turn) -> None:
+        """Write the outcomes, and put the rows that have not run into the answer as a new split."""
+        urls = ", ".join(without_secrets(target.url) for target in self._request.targets)
+        subject = f"{urls} cannot be written"
+        rest = Rest(self._request.split)
+        for block in blocks:
+            self._step.begin(subject)
+            rest.add(block)
+            outputs.add(block.rows, block.outcomes)
+            turn.is_full = outputs.is_full
+        self._step.begin(subject)
+        outputs.finish()
+        turn.check_cancelled()
+        self._answer.rest = rest.as_splits(has_unread_rows=calls.has_unread_rows)

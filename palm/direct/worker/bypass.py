@@ -1,0 +1,146 @@
+"""Runs rows on the thread of the server's plain functions, without the scheduler's cost for each message.
+
+The rows take turns with the server's other work, in slices of a few milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import Any, Callable, NamedTuple, TypeVar
+
+from palm.core.effect import Invoke
+from palm.core.message import Failure, Status
+from palm.direct.worker.outcomes import SUCCESS_CLASSES, Outcome, classes_of, outcome_of_call
+from palm.direct.worker.ranges import Rows
+from palm.direct.worker.row_messages import RowMessages
+from palm.direct.worker.turn import POLL_S, Turn
+from palm.ports.host import Signal
+from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.results.outcomes import Outcomes
+
+Value = TypeVar("Value")
+
+SLICE_NS = 20_000_000
+"""How long a split keeps the functions' thread. Calls wait for at most this long."""
+
+
+class _Counts(NamedTuple):
+    rows: int
+    failures: list[Failure]
+    took_ns: int
+
+
+class Bypass:
+    """Runs the rows of one attempt, and counts them in the statistics of `function`.
+
+    Attributes:
+        is_slice_over: Tells the work on the functions' thread to return.
+    """
+
+    def __init__(
+        self, instance: ServerInstance, function: str, turn: Turn, messages: RowMessages, signal: Signal
+    ) -> None:
+        self.instance = instance
+        self.turn = turn
+        self.is_slice_over = False
+        self._host = instance.host
+        self._function = function
+        self._messages = messages
+        self._signal = signal
+        self._uncounted: deque[_Counts] = deque()
+        """The rows that the statistics lack. Waking the event loop only to count them would be slow."""
+
+    def invocation_for(self, rows: Rows) -> Invocation:
+        """Return the record of a block's messages, which `self.message` needs."""
+        invoke = self._messages.create(rows, 0, rows.records)
+        return _BlockInvocation(invoke, self.instance.invoker.outcomes, self.turn.message)
+
+    def run_in_slices(self, rows: Rows, run_slice: Callable[[list[Any]], None]) -> list[Outcome]:
+        """Run a block until it or the turn ends. `run_slice` appends outcomes like those of `Runner` to a list, until
+        `is_slice_over`.
+        """
+        outcomes: list[Any] = []
+        began = self._host.now()
+        while True:
+            self.on_main_thread(partial(run_slice, outcomes))
+            self.turn.has_progress = True
+            if len(outcomes) == len(rows.lines) or self.turn.must_end(rows):
+                break
+        failures = []
+        if not classes_of(outcomes) <= SUCCESS_CLASSES:
+            failures = [outcome for outcome in outcomes if type(outcome) is Failure]
+            outcomes = list(map(outcome_of_call, outcomes))
+        self._uncounted.append(_Counts(len(outcomes), failures, self._host.now() - began))
+        return outcomes + [None] * (len(rows.lines) - len(outcomes))
+
+    def on_main_thread(self, work: Callable[[], Value]) -> Value:
+        """Call `work` on the thread of the server's plain functions, in turn with them, and wait for it."""
+        call = _Call(work)
+        self._host.submit(partial(self._start, call))
+        while not call.has_ended:
+            self._signal.wait(POLL_S)
+        if call.error is not None:
+            raise call.error
+        return call.value  # type: ignore[no-any-return]  # from `work`
+
+    def close(self) -> None:
+        self._host.submit(self._count)
+
+    # -- on the event loop --------------------------------------------------------------------------------------------
+
+    def _start(self, call: _Call) -> None:
+        self._count()
+        # The simulator gives each item of an executor the time of one message, so a slice has one row there.
+        self.is_slice_over = self.instance.invoker.context.begins is not None
+        timer = self._host.call_at(self._host.now() + SLICE_NS, self._end_slice)
+
+        def on_end(_: list[None]) -> None:
+            timer.cancel()
+            call.has_ended = True
+            self._signal.set()
+
+        self.instance.invoker.executor.execute(self._function, _Call.run, [call], on_end)
+
+    def _end_slice(self) -> None:
+        self.is_slice_over = True
+
+    def _count(self) -> None:
+        stats = self.instance.invoker.stats_of[self._function]
+        now = self._host.now()
+        while self._uncounted:
+            rows, failures, took_ns = self._uncounted.popleft()
+            stats.in_flight += rows
+            stats.run_time_ns += took_ns
+            stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)
+            stats.record_ends([b""] * (rows - len(failures)), None, took_ns // rows, now)
+
+
+class _Call:
+    """Work for an executor, which must not raise."""
+
+    def __init__(self, work: Callable[[], Any]) -> None:
+        self.value: Any = None
+        self.error: Exception | None = None
+        self.has_ended = False
+        self._work = work
+
+    def run(self) -> None:
+        try:
+            self.value = self._work()
+        except Exception as error:  # raised again on the split's thread
+            self.error = error
+
+
+class _BlockInvocation(Invocation):
+    """Messages that no queue knows. They are cancelled when their split is."""
+
+    __slots__ = ("_split",)
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes, split: Invocation) -> None:
+        super().__init__(effect, outcomes)
+        self._split = split
+
+    def is_cancelled(self, index: int) -> bool:
+        return self._split.is_cancelled(0)

@@ -1,0 +1,110 @@
+"""Cuts a range of a file into pieces, so that workers can share it, or to find the row that crashes them.
+
+A piece must begin where the file's reader would begin a record. A quick scan finds such places in well-formed text.
+Wherever it is unsure, as after a stray quote mark, the reader itself finds them. Nothing is ever guessed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from itertools import pairwise
+from math import ceil, inf
+
+from msgspec.structs import replace
+
+from palm.connectors.files.parquet import ParquetRows
+from palm.direct.splits import FileRange, Position, Split
+from palm.direct.worker import scanning
+from palm.direct.worker.ranges import RangeReader
+
+NARROWING_PIECES = 64
+"""The number of pieces of a split that has crashed a worker. It is large because each round costs another crash."""
+
+
+def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
+    """Return up to `max_pieces` pieces of at most about `piece_bytes`, and the rest of the range."""
+    whole = source.range
+    count = ceil(whole.size_bytes / piece_bytes)
+    cuts = min(count - 1, max_pieces)
+    offsets = [whole.start.offset + whole.size_bytes * number // count for number in range(1, cuts + 1)]
+    starts = _find_quickly(source, offsets, piece_bytes)
+    if not starts and count > max_pieces:
+        starts = _read_through(source, max_pieces, max_pieces * piece_bytes)
+    elif not starts:
+        starts = _read_through(source, count, inf)
+    return [Split([piece]) for piece in _pieces(whole, starts)]
+
+
+def narrow(source: RangeReader) -> list[Split]:
+    """Return the pieces of a range that may have crashed a worker."""
+    pieces = _pieces(source.range, _read_through(source, NARROWING_PIECES, inf))
+    splits = []
+    for piece in pieces:
+        is_single = len(pieces) == 1 or piece.stop_line == piece.start.line + 1
+        splits.append(Split([piece], is_suspect=True, is_single=is_single))
+    return splits
+
+
+def _pieces(whole: FileRange, starts: list[Position]) -> list[FileRange]:
+    distinct_starts = {start.line: start for start in starts}.values()
+    bounds = [whole.start, *distinct_starts]
+    pieces = []
+    for start, stop in pairwise(bounds):
+        pieces.append(replace(whole, start=start, stop_line=stop.line, stop_offset=stop.offset))
+    pieces.append(replace(whole, start=bounds[-1]))
+    return pieces
+
+
+def _find_quickly(source: RangeReader, offsets: list[int], piece_bytes: int) -> list[Position]:
+    """Return the start of a message near each offset, for as many as can be found without parsing the rows."""
+    if source.options.chunk:  # only the reader knows where a chunk ends
+        return []
+    if piece_bytes < 4 * scanning.SCAN_BYTES:  # a scan would be too coarse
+        return []
+    if isinstance(source.reader, ParquetRows):
+        return _rows_at(source.range, source.reader.row_count, offsets)
+    return scanning.scan(source, offsets)
+
+
+def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Position]:
+    """Divide the first `max_bytes` into `count` pieces of equally many lines. Returns where the later pieces and the
+    rest begin.
+    """
+    whole = source.range
+    block_starts: list[Position] = []
+    rest_start = None
+    last_line = 0
+    messages = 0
+    for rows in source.blocks():
+        position = rows.position_of(0)
+        if block_starts and position.offset - whole.start.offset >= max_bytes:
+            rest_start = position
+            break
+        block_starts.append(position)
+        last_line = rows.lines[-1]
+        messages += len(set(rows.lines))
+
+    count = min(count, messages)
+    stop_offset = whole.stop_offset if rest_start is None else rest_start.offset
+    starts = []
+    for number in range(1, count):
+        first_line = block_starts[0].line
+        line = first_line + (last_line + 1 - first_line) * number // count
+        block_start = block_starts[bisect_right(block_starts, line, key=lambda start: start.line) - 1]
+        offset = whole.start.offset + (stop_offset - whole.start.offset) * number // count
+        starts.append(Position(line, block_start.mark, offset))
+    if rest_start is not None:
+        starts.append(rest_start)
+    return starts
+
+
+def _rows_at(whole: FileRange, row_count: int, offsets: list[int]) -> list[Position]:
+    """Return a row for each offset. Any row of a Parquet file can begin a piece."""
+    first_line = max(1, whole.start.line)
+    rows = (whole.stop_line or row_count + 1) - first_line
+    starts = []
+    for offset in offsets:
+        line = first_line + rows * (offset - whole.start.offset) // whole.size_bytes
+        if line > first_line:
+            starts.append(Position(line, line - 1, offset))
+    return starts

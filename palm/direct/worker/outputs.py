@@ -1,0 +1,204 @@
+"""Passes the results of an attempt to its sinks in batches, and collects the rows that have failed."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Any, NamedTuple, Sequence
+
+import msgspec
+
+from palm.direct.messages import Answer, Failed, FailedRow
+from palm.direct.worker.flat_rows import Fields
+from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, Outcome, classes_of
+from palm.direct.worker.ranges import Rows
+from palm.direct.worker.sink_files import SinkFiles
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import Output
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.outbox import MAX_OUTPUT_BYTES
+from palm.named_jobs.records import escape_for_storage, result_ids
+from palm.named_jobs.sender import with_digits
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.declared import StringForm
+
+BATCH_ROWS = 8192
+"""The number of rows whose results are converted together, unless they reach `MAX_OUTPUT_BYTES` first."""
+
+FULL_ANSWER_ENTRIES, FULL_ANSWER_BYTES = 4096, 8 << 20
+"""The number of failures and files, and the size of the failures, at which a split should end early."""
+
+Rejections = dict[int, str]
+"""The reason of each sink that has rejected a row's results, by the sink's index."""
+
+
+class _Succeeded(NamedTuple):
+    """The rows of a block that have succeeded, by their `indexes` in it."""
+
+    rows: Rows
+    indexes: Sequence[int]
+    outcomes: list[Any]
+
+
+class _Message(NamedTuple):
+    rows: Rows
+    row_index: int
+    results: Sequence[bytes]
+
+
+class Outputs:
+    """Adds the outcomes of one attempt to its answer.
+
+    Attributes:
+        flat_fields: The fields of the flat results.
+    """
+
+    def __init__(self, answer: Answer, sinks: list[SinkFiles], types: JobTypes, form: StringForm) -> None:
+        self.flat_fields: Fields = {}
+        self._answer = answer
+        self._sinks = sinks
+        self._types = types
+        self._form = form
+        self._is_untyped = bool(sinks) and types.has_untyped_results()
+        self._waiting: list[_Succeeded] = []
+        self._waiting_rows = 0
+        self._waiting_bytes = 0
+        self._failure_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        entries = len(self._answer.failures) + len(self._answer.files)
+        return entries >= FULL_ANSWER_ENTRIES or self._failure_bytes >= FULL_ANSWER_BYTES
+
+    def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
+        classes = classes_of(outcomes)
+        if classes <= SUCCESS_CLASSES:
+            block = _Succeeded(rows, range(len(outcomes)), outcomes)
+        else:
+            block = self._separate_failures(rows, outcomes)
+        self._answer.delivered += len(block.outcomes)
+        if not self._sinks or not block.outcomes:
+            return
+        if classes == {list} and not any(block.outcomes):  # no row has a result
+            return
+        self._waiting.append(block)
+        self._waiting_rows += len(block.outcomes)
+        self._waiting_bytes += rows.size_bytes
+        if classes != {tuple}:
+            self._waiting_bytes += _size_of(block.outcomes)
+        if self._waiting_rows >= BATCH_ROWS or self._waiting_bytes >= MAX_OUTPUT_BYTES:
+            self._write_waiting()
+
+    def finish(self) -> None:
+        self._write_waiting()
+        for sink in self._sinks:
+            sink.flush()
+
+    # -- failures -----------------------------------------------------------------------------------------------------
+
+    def _separate_failures(self, rows: Rows, outcomes: list[Outcome]) -> _Succeeded:
+        indexes = []
+        for index, outcome in enumerate(outcomes):
+            if isinstance(outcome, Unreadable | Failed):
+                self._fail(rows, index, outcome)
+            elif outcome is not None:
+                indexes.append(index)
+        return _Succeeded(rows, indexes, [outcomes[index] for index in indexes])
+
+    def _fail(self, rows: Rows, index: int, cause: Unreadable | Failed | Rejections) -> None:
+        record = rows.records[index]
+        payload = record.raw if isinstance(record, Unreadable) else record
+        identity = rows.id_of(index), rows.file or None, rows.lines[index] or None
+        if isinstance(cause, Unreadable):
+            row = FailedRow(*identity, payload, unreadable=escape_for_storage(cause.reason))
+        elif isinstance(cause, Failed):
+            row = FailedRow(*identity, payload, failed=cause)
+            self._failure_bytes += len(cause.failure)
+        else:
+            row = FailedRow(*identity, payload, rejected=cause)
+        self._failure_bytes += len(payload)
+        self._answer.failures.append(row)
+
+    # -- results ------------------------------------------------------------------------------------------------------
+
+    def _write_waiting(self) -> None:
+        blocks = self._waiting
+        if not blocks:
+            return
+        self._waiting = []
+        self._waiting_rows = 0
+        self._waiting_bytes = 0
+        sinks = self._sinks
+        for sink in sinks:
+            sink.begin(blocks[0].rows)
+        if _are_all_flat(blocks):
+            flat_rows = [block.rows for block in blocks]
+            sinks = [sink for sink in sinks if not sink.add_flat(self.flat_fields, flat_rows)]
+        if sinks:
+            self._write_messages(sinks, self._messages_of(blocks))
+
+    def _messages_of(self, blocks: list[_Succeeded]) -> list[_Message]:
+        """Return the encoded results of each row that has any."""
+        messages = []
+        for rows, indexes, outcomes in blocks:
+            cells = iter(rows.result_cells)
+            for index, outcome in zip(indexes, outcomes, strict=True):
+                if outcome is FLAT:
+                    outcome = msgspec.json.encode(dict(zip(self.flat_fields, cells, strict=False)))
+                if outcome != []:
+                    messages.append(_Message(rows, index, self._results_of(rows, index, outcome)))
+        return messages
+
+    def _results_of(self, rows: Rows, index: int, outcome: bytes | list[bytes]) -> Sequence[bytes]:
+        results = [outcome] if isinstance(outcome, bytes) else outcome
+        if not self._is_untyped or not rows.file:  # the keys of a map-reduce have no file, and no payload
+            return results
+        payload = rows.records[index]
+        assert isinstance(payload, bytes), "the row has run"
+        return with_digits(results, payload, self._types)
+
+    def _write_messages(self, sinks: list[SinkFiles], messages: list[_Message]) -> None:
+        if not messages:
+            return
+        if self._is_untyped:
+            self._types.add_results(_results_in(messages))
+        rejections: dict[int, Rejections] = {}
+        for sink in sinks:
+            for number, reason in self._add_isolating(sink, messages, 0):
+                rejections.setdefault(number, {})[sink.index] = reason
+        for number in sorted(rejections):
+            self._fail(messages[number].rows, messages[number].row_index, rejections[number])
+        self._answer.delivered -= len(rejections)
+
+    def _add_isolating(self, sink: SinkFiles, messages: list[_Message], first: int) -> list[tuple[int, str]]:
+        """Add the results that the sink accepts. Returns the reason for each other message, numbered from `first`."""
+        ids: list[str] = []
+        if sink.target.format == "whole":  # no other format needs them
+            for rows, row_index, results in messages:
+                ids += result_ids(rows.id_of(row_index), len(results))
+        try:
+            sink.add(Output("", ids, _results_in(messages), self._form, self._types.result()))
+            return []
+        except ResultRejected as error:
+            if len(messages) == 1:
+                return [(first, escape_for_storage(f"{sink.target.description} rejected a result: {error}"))]
+        half = len(messages) // 2
+        rejected = self._add_isolating(sink, messages[:half], first)
+        return rejected + self._add_isolating(sink, messages[half:], first + half)
+
+
+def _results_in(messages: list[_Message]) -> list[bytes]:
+    return list(chain.from_iterable(message.results for message in messages))
+
+
+def _size_of(outcomes: list[Any]) -> int:
+    """Return about how many bytes the encoded results among these outcomes have."""
+    in_lists = chain.from_iterable(outcome for outcome in outcomes if type(outcome) is list)
+    return sum(map(len, outcomes)) + sum(map(len, in_lists))
+
+
+def _are_all_flat(blocks: list[_Succeeded]) -> bool:
+    """Whether there are results, and all are flat."""
+    flat_rows = sum(block.outcomes.count(FLAT) for block in blocks)
+    if not flat_rows:
+        return False
+    return flat_rows == sum(len(block.outcomes) - block.outcomes.count([]) for block in blocks)

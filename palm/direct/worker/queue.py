@@ -1,0 +1,60 @@
+"""Receives the splits of direct jobs in a server's process, and runs each on a thread of its own."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from palm.core.effect import Invoke
+from palm.core.message import Status
+from palm.core.text.names import SPLIT
+from palm.direct.messages import Answer, SplitRequest
+from palm.direct.worker.attempt import Attempt
+from palm.direct.worker.problems import Step, problem_of
+from palm.direct.worker.worker import Worker
+from palm.errors import JobCancelled
+from palm.runtime.user_code.queues.invocation import Invocation
+
+
+class SplitQueue:
+    """The queue of the built-in function that runs splits. Implements `CallQueue`."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
+        self._context = worker.instance.invoker.context
+
+    def submit(self, effect: Invoke) -> None:
+        context = self._context
+        for sequence, payload in zip(effect.batch.sequences, effect.batch.payloads, strict=True):
+            batch = replace(effect.batch, sequences=[sequence], payloads=[payload])
+            message = Invocation(replace(effect, batch=batch), context.outcomes)
+            context.reporter.add(SPLIT, message)
+            context.executor.execute_in_threads(self._run, [message], partial(self._report, message))
+
+    def withdraw(self, invocations: Sequence[Invocation]) -> None:
+        """Do nothing, because a split starts at once, and notices by itself that it has been cancelled."""
+
+    def cancel_unstarted(self, invocation: Invocation) -> None:
+        """Do nothing, as for `withdraw`."""
+
+    def _report(self, message: Invocation, _: int, outcome: Any) -> None:
+        self._context.reporter.finish_soon(message, [0], [outcome])
+
+    def _run(self, message: Invocation) -> bytes | Status:
+        step = Step("a split is invalid")
+        try:
+            [payload] = message.effect.batch.payloads
+            assert isinstance(payload, bytes), "no earlier stage has failed"
+            request = msgspec.msgpack.decode(payload, type=SplitRequest)
+            answer = Attempt(self.worker, message, request, step).run()
+        except JobCancelled:
+            return Status.CANCELLED
+        except Exception as error:  # every filesystem and decompressor has its own exceptions
+            answer = Answer(problem=problem_of(error, step))
+        if answer is None:
+            return Status.BUSY
+        answer.peer = self.worker.instance.host.transport.peer
+        return msgspec.msgpack.encode(answer)

@@ -1,0 +1,199 @@
+"""Reads the messages of a range of a file, with the same readers and results as an ordinary job."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any, Iterator, Mapping, Sequence
+
+from palm.connectors.files.block import Block, ColumnRows
+from palm.connectors.files.chunks import as_chunk
+from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.file_source import BATCH_BYTES
+from palm.connectors.files.locations import Location, split_compression
+from palm.connectors.files.parquet import ParquetRows
+from palm.connectors.files.partitions import Partitions, add_columns
+from palm.connectors.files.readers import open_reader, read_records
+from palm.connectors.files.text import byte_offset_of
+from palm.core.text.printable import encodable
+from palm.direct.messages import SplitRequest, decode_options
+from palm.direct.splits import FileRange, Position
+from palm.named_jobs.checked_payloads import check_payloads
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import Field
+
+BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
+"""The rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
+
+DEADLINE_ROWS = 64
+"""The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
+
+_MAX_JSON_RATIO = 6
+"""The most bytes that a character takes in JSON."""
+
+
+@dataclass(slots=True)
+class Rows:
+    """Consecutive messages of a range.
+
+    Attributes:
+        lines: The line on which each begins, or 0 for a whole file. A chunk shares its line with its unreadable rows.
+        id_prefix: The id of a message is this and its line. It is None if the file's name is the id.
+        mark: The reader's offset at or before the first message.
+        offsets: The bytes before the first message, and up to the last.
+        runs_to_end: Whether it would be slow to continue from `mark`, as in a compressed file.
+        result_cells: The fields of all flat results, in one list. Tuples would slow the garbage collector.
+    """
+
+    range: FileRange
+    lines: Sequence[int]
+    records: Sequence[bytes | Unreadable]
+    id_prefix: str | None
+    mark: Any
+    offsets: tuple[int, int]
+    runs_to_end: bool
+    result_cells: list[Any] = field(default_factory=list)
+
+    @property
+    def file(self) -> str:
+        return encodable(self.range.file)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of rows that are held by column. It stands for that of their results, which is slow to measure."""
+        return self.records.chars if isinstance(self.records, ColumnRows) else 0
+
+    def id_of(self, index: int) -> str:
+        if self.id_prefix is None:
+            return self.file
+        line = self.lines[index]
+        earlier_on_line = index - bisect_left(self.lines, line)
+        if earlier_on_line:
+            return f"{self.id_prefix}{line}+{earlier_on_line}"
+        return f"{self.id_prefix}{line}"
+
+    def position_of(self, index: int) -> Position:
+        start, stop = self.offsets
+        return Position(self.lines[index], self.mark, start + (stop - start) * index // len(self.lines))
+
+
+class RangeReader:
+    """An open file of `file_bytes` bytes. `stack` closes it."""
+
+    def __init__(
+        self,
+        location: Location,
+        file_range: FileRange,
+        file_bytes: int,
+        request: SplitRequest,
+        types: JobTypes,
+        stack: ExitStack,
+    ) -> None:
+        self.location = location
+        self.range = file_range
+        self.options = decode_options(request.options)
+        self._file_bytes = file_bytes
+        self._request = request
+        self._types = types
+        self._block_chars = BLOCK_CHARS // 4 + 1
+        name = file_range.file
+        self.reader, self.format = open_reader(location, name, self.options, types, self._hinted_fields, stack)
+        partitions = Partitions([], request.text_columns)
+        self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
+        _, compression = split_compression(name)
+        self.runs_to_end = compression is not None or location.is_http or self.format == "whole"
+        if file_range.start.mark is not None:
+            self.reader.seek(file_range.start.mark)
+
+    def blocks(self, *, as_columns: bool = False) -> Iterator[Rows]:
+        """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`."""
+        id_prefix = None
+        if self.format != "whole":
+            id_prefix = f"{self._request.prefix}{encodable(self.range.file)}:"
+        stop_line = self.range.stop_line
+        done = set(self.range.done)
+        mark = self.range.start.mark
+        while True:
+            mark = self.reader.tell() or mark
+            block = self._read(as_columns)
+            if not block.lines:
+                return
+            offsets = self._offset_of(mark), self._offset_of(self.reader.tell() or mark)
+            lines, records = _without_lines(self._within_range(block), done)
+            if lines:
+                yield Rows(self.range, lines, self._checked(records), id_prefix, mark, offsets, self.runs_to_end)
+            if stop_line is not None and block.lines[-1] >= stop_line:
+                return
+
+    def _hinted_fields(self) -> Mapping[str, Field]:
+        return self._types.payload() or {}
+
+    def _within_range(self, block: Block) -> Block:
+        lines, records = block
+        first = bisect_left(lines, self.range.start.line)
+        stop = len(lines)
+        if self.range.stop_line is not None:
+            stop = bisect_left(lines, self.range.stop_line)
+        if first == 0 and stop == len(lines):
+            return block
+        return Block(lines[first:stop], records[first:stop])
+
+    def _offset_of(self, mark: Any) -> int:
+        """Estimate how many bytes of the file precede one of the reader's offsets."""
+        start_offset = self.range.start.offset
+        if self.runs_to_end or mark is None:
+            return start_offset
+        if isinstance(self.reader, ParquetRows):
+            offset = self._file_bytes * mark // max(1, self.reader.row_count)
+        else:
+            offset = byte_offset_of(mark)
+        return max(start_offset, min(offset, self.range.stop_offset))
+
+    def _read(self, as_columns: bool) -> Block:
+        if self.options.chunk and self.format != "whole":
+            return self._read_chunk(self.options.chunk)
+        if as_columns and isinstance(self.reader, CsvRows) and not self._constants:
+            return self._read_columns(self.reader)
+        return self._read_records(BLOCK_ROWS if self._request.deadline_s is None else DEADLINE_ROWS)
+
+    def _read_columns(self, reader: CsvRows) -> Block:
+        block = reader.read_columns(self._block_chars, self._request.max_payload_bytes // _MAX_JSON_RATIO)
+        if isinstance(block.records, ColumnRows):
+            self._block_chars = min(2 * self._block_chars, BLOCK_CHARS)
+        else:  # one unusual row sends its whole block through JSON, so blocks stay small where there are many
+            self._block_chars = BLOCK_CHARS // 32 + 1
+        return block
+
+    def _read_chunk(self, chunk_rows: int) -> Block:
+        lines, records = self._read_records(chunk_rows)
+        messages = as_chunk(list(records), self.reader, self.format, self._constants)
+        return Block(list(lines[:1]) * len(messages), messages)
+
+    def _read_records(self, count: int) -> Block:
+        lines: list[int] = []
+        records: list[bytes | Unreadable] = []
+        for block, _ in read_records(self.reader, count, BATCH_BYTES):
+            lines += [0] * len(block.lines) if self.format == "whole" else block.lines
+            records += block.records
+        if self._constants:
+            records = add_columns(records, self._constants)
+        return Block(lines, records)
+
+    def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:
+        """Replace each record that the function cannot receive with the reason."""
+        if isinstance(records, ColumnRows):
+            return records
+        payloads, _, reasons = check_payloads(records, self._request.max_payload_bytes, self._types)
+        checked = list[bytes | Unreadable](payloads)
+        for index, reason in reasons.items():
+            checked[index] = Unreadable(reason, payloads[index])
+        return checked
+
+
+def _without_lines(block: Block, unwanted: set[int]) -> Block:
+    if not unwanted or unwanted.isdisjoint(block.lines):
+        return block
+    indexes = [index for index, line in enumerate(block.lines) if line not in unwanted]
+    return Block([block.lines[index] for index in indexes], [block.records[index] for index in indexes])

@@ -1,0 +1,84 @@
+"""The interface between a named job and the engine that runs its splits, if it is a direct job.
+
+The named job still owns the journal, the sinks and the retries of failed rows. It knows nothing of splits or files,
+which belong to `palm.direct`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from palm.core.message import Instance
+from palm.named_jobs.connector import Batch, Connector, JobContext
+from palm.named_jobs.sender import SendOptions
+from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.shared_state import SharedState
+
+RETRY_CHECK_INTERVAL_S = 1.0
+"""How long the job's reader waits for the engine before it looks for retries again."""
+
+
+class DirectEngine(Protocol):
+    """Has the workers read a job's source and write its sinks."""
+
+    def prepare(self, context: SenderContext, instance: Instance) -> None:
+        """Raise BadRequest unless the server of this instance can run the job. Every run calls this first."""
+        ...
+
+    def run(self, run: DirectRun, context: SenderContext) -> None:
+        """Process the rest of the input, and return once all of it is committed and published. The sinks are open."""
+        ...
+
+
+class DirectRun:
+    """Runs the engine on a thread of its own, during one run of a job.
+
+    Attributes:
+        job: The context with which to open the source.
+        options: The options for sending.
+        records: The source for the job's reader, which only has to queue retries.
+    """
+
+    def __init__(
+        self, engine: DirectEngine, shared: SharedState, job: JobContext, options: SendOptions, *, is_read: bool
+    ) -> None:
+        """`is_read` says that an earlier run has finished the input, so that only retries are left."""
+        self.job = job
+        self.options = options
+        self.records = _NoRecords(shared)
+        self._engine = engine
+        self._shared = shared
+        self._is_read = is_read
+
+    def start(self, context: SenderContext, instance: Instance) -> None:
+        """Start the engine, given any instance of the route's server."""
+        self._engine.prepare(context, instance)
+        if not self._is_read:
+            self._shared.spawn("reader", lambda: self._run(context))
+
+    def _run(self, context: SenderContext) -> None:
+        shared = self._shared
+        shared.wait(lambda: not shared.pending_opens)
+        self._engine.run(self, context)
+        self.records.end()
+
+
+class _NoRecords(Connector):
+    """A source that is empty, and stays open until `end` is called. No row of a direct job passes through a client."""
+
+    def __init__(self, shared: SharedState) -> None:
+        self._shared = shared
+        self._has_ended = False
+
+    def end(self) -> None:
+        with self._shared.changed:
+            self._has_ended = True
+            self._shared.changed.notify_all()
+
+    def read(self, position: Any) -> Batch | None:
+        if self._shared.wait(lambda: self._has_ended, RETRY_CHECK_INTERVAL_S):
+            return None
+        return Batch((), position)
+
+    def ack(self, position: Any) -> None:
+        """Do nothing, because there are no records."""
