@@ -7,7 +7,6 @@ from palm.connectors.sql.query import Query
 from palm.named_jobs.connector import FileConnector
 from palm.named_jobs.iterable_sources import SequenceSource
 from palm.named_jobs.merge import Merge
-from palm.named_jobs.sender_context import SplitSource
 
 
 def never_ends(source: object) -> bool:
@@ -19,4 +18,4 @@ def never_ends(source: object) -> bool:
 def surely_ends(source: object) -> bool:
     if isinstance(source, Merge):
         return all(map(surely_ends, source.sources.values()))
-    return isinstance(source, FileConnector | SplitSource | SequenceSource | Query)
+    return isinstance(source, FileConnector | SequenceSource | Query)
