@@ -10,6 +10,7 @@ from typing import Any, Callable, Iterator, Sequence
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
+from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.connector import JobContext, RecordBatch, Source, SourceJournal
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
@@ -17,7 +18,7 @@ from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import CaughtUp, Inputs
-from palm.named_jobs.records import Chunk, Snapshot, encode_payloads, load_chunk, load_results, load_unfinished, unpack
+from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import records_of
 from palm.ports.journal import Transaction
@@ -204,10 +205,7 @@ class Reader:
         if not (len(values) or is_last or self._writes) and position == self._position:
             self._note_partitions(batch)
             return False
-        payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
-        if isinstance(self._source, IterableSource):
-            values = [value.value if type(value) is Snapshot else value for value in values]
-        unreadable = shared.types.find_nanoseconds(payloads) | shared.types.adapt(values, payloads) | unreadable
+        payloads, kinds, unreadable = check_payloads(values, shared.core.max_payload_bytes, shared.types)
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
         with shared.changed:
             if shared.unsaved is None:

@@ -19,7 +19,7 @@ from palm.connectors.files.locations import FileInfo, Location, error_text
 from palm.connectors.files.parquet import ParquetRows
 from palm.connectors.files.partitions import Partitions, add_columns
 from palm.connectors.files.read_options import Format, ReadOptions
-from palm.connectors.files.readers import Reader, open_reader
+from palm.connectors.files.readers import Reader, open_reader, read_records
 from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
@@ -199,8 +199,7 @@ class FileSource:
         size, checksum, crc32 = 0, self._current.checksum, zlib.crc32
         reader, next_line, self._line_jumps = self._reader, None, {}
         assert reader is not None, "a file is open"
-        while len(records) < count and size < free_bytes and not self._current.is_at_end:
-            lines, values = reader.read(count - len(records), free_bytes - size)
+        for (lines, values), block_bytes in read_records(reader, count, free_bytes):
             self._current.is_at_end = not values
             is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
             for index, line in enumerate(lines[:1] if is_consecutive else lines, len(records)):
@@ -208,12 +207,9 @@ class FileSource:
                     self._line_jumps[index] = line
                 next_line = line and (lines[-1] if is_consecutive else line) + 1
             records += values
-            payloads: Sequence[Any] = values
-            if set(map(type, values)) != {bytes}:
-                payloads = [record.raw if isinstance(record, Unreadable) else record for record in values]
-            size += sum(map(len, payloads))
-            for payload in payloads:
-                checksum = crc32(payload, checksum + 1)
+            size += block_bytes
+            for value in values:
+                checksum = crc32(value.raw if isinstance(value, Unreadable) else value, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
         return (add_columns(records, self._constants) if self._constants else records), size
