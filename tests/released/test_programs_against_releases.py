@@ -20,7 +20,7 @@ import pytest
 from tests.released import accepted
 from tests.released.accepted import Difference
 from tests.released.trees import ROOT, tree_of
-from tests.support.examples import ALL
+from tests.support.examples import ALL, thinned
 from tests.support.rare_states import reach
 
 OLDER, NEWER = "b3be1ae2", "c0e285a0"
@@ -318,14 +318,14 @@ def judge_job(program: dict, old: dict, new: dict, now: dict) -> Difference | No
 @pytest.mark.parametrize("seed", SEEDS)
 def test_functions_whose_callers_leave_behave_as_released(seed: int, run_folder: Path) -> None:
     rng = random.Random(seed)
-    compare(RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)], run_folder, judge_calls)
+    compare(list(thinned(RARE_CALLS + [generate_calls(rng) for _ in range(CALL_PROGRAMS)])), run_folder, judge_calls)
 
 
 @pytest.mark.reaches(accepted.ABANDONED_CALLS_END.name, accepted.EVERY_CALL_IS_TOLD.name)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_worker_is_free_soon_after_its_callers_timeout(seed: int, run_folder: Path) -> None:
     rng = random.Random(seed)
-    programs = RARE_TIMED + [generate_timed(rng) for _ in range(TIMED_PROGRAMS)]
+    programs = list(thinned(RARE_TIMED + [generate_timed(rng) for _ in range(TIMED_PROGRAMS)]))
     runs = [run(tree, programs) for tree in (tree_of(OLDER, run_folder), tree_of(NEWER, run_folder), ROOT)]
     failures = [
         f"{problem}: {json.dumps(program)}\n  0.4.0: {old}\n  0.5.0: {new}\n  now:   {now}"

@@ -25,7 +25,9 @@ MIN_FEW = 2
 
 def few(examples: int) -> int:
     """Return how many of a model's examples the short selection runs."""
-    return min(examples, max(MIN_FEW, ceil(examples / 10)))
+    if examples < 2 * MIN_FEW:  # each is expensive
+        return 1
+    return max(MIN_FEW, ceil(examples / 10))
 
 
 def thinned(examples: Sequence[T]) -> Sequence[T]:
