@@ -35,6 +35,7 @@ QUICK_TESTS = {
     "core": "tests/core/test_client.py",
     "demo": "tests/cli/test_demo.py::test_outline_and_score_count_functions_and_branches",
     "dev_registry": "tests/dev_registry/test_registry.py::test_restarted_registry_reuses_no_lease_id_or_revision",
+    "direct": "tests/direct/test_cutting.py",
     "django": "tests/tasks/test_django_tasks.py",
     "fake_etcd": "tests/fake_etcd/test_watch.py",
     "gateway": "tests/gateway/test_problems.py",
