@@ -31,7 +31,7 @@ locked=(--requirement requirements.lock --editable '.[dev]')
 # every test, and none here needs them.
 shared=(--quiet --numprocesses=5 -p no:anyio -p no:django)
 case $selection in
-  --short) set -- "${shared[@]}" -m short --few-examples "$@" ;;
+  --short) set -- "${shared[@]}" -m "short and not long" --few-examples "$@" ;;
   --rest) set -- "${shared[@]}" -m "not long and (model or not short)" "$@" ;;
   --all) set -- "${shared[@]}" -m "not long" "$@" ;;
 esac

@@ -153,6 +153,7 @@ def member(users: Etcd, user: str, **options: str) -> PlainClient:
     return Client(users.endpoints[0], user=user, password=PASSWORD, timeout=20, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.short
 def test_member_permissions_follow_its_etcd_user(users: Etcd, ledger: Running) -> None:
     """A caller cannot read logs or stores, drain, or call restricted functions. An operator can."""
     with member(users, "caller") as caller, member(users, "operator") as operator:

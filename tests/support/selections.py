@@ -15,8 +15,8 @@ from tests.support.few_examples import is_model
 UNIT_TESTS = tuple(f"tests/{name}/" for name in ("core", "fake_etcd", "messaging", "payloads", "runtime", "wire"))
 """The folders whose tests usually take milliseconds."""
 
-NOT_SAMPLED = ("tests/browser/", "tests/hosts/", "tests/languages/", "tests/typing/")
-"""The folders in which even one test is slow, because it needs a browser, root, a compiler or a type checker."""
+NOT_SAMPLED = ("tests/browser/", "tests/hosts/", "tests/languages/", "tests/released/", "tests/typing/")
+"""The folders in which even one test is slow, because it needs a browser, root, a compiler or an earlier release."""
 
 
 @pytest.hookimpl(wrapper=True)
