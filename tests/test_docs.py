@@ -99,6 +99,7 @@ RUN = [
     "streams",
     "sources-and-sinks",
     "direct-jobs",
+    "nightly-jobs",
     "servers",
     "functions",
     "payloads",
