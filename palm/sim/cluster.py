@@ -21,7 +21,13 @@ from palm.runtime.client.world import ClientWorld
 from palm.runtime.polling import wait_until
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
-from palm.runtime.user_code.declarations.functions import Function, default_function_names, functions_of, hooks_of
+from palm.runtime.user_code.declarations.functions import (
+    Function,
+    Tracing,
+    default_function_names,
+    functions_of,
+    hooks_of,
+)
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
@@ -189,7 +195,7 @@ class Cluster:
         """A decorator that is applied to each of the user's server functions, so that tests can observe their calls.
         The decorator receives the name of the server instance and the function to wrap.
         """
-        self.on_instance: Callable[[ServerInstance, ProcessContext], None] = lambda instance, context: None
+        self.on_instance: Callable[[ServerInstance, ProcessContext, Tracing], None] = lambda *_: None
         """Called for each new instance, before it starts."""
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
         """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
@@ -304,6 +310,7 @@ class Cluster:
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
         on_commit = partial(self._record, EntryKind.COMMITTING, instance, peer)
         self._by_label[host.label] = instance
+        hooks = hooks_of(server)
         serving = instance.serving = ServerInstance(
             host,
             spec.name,
@@ -319,7 +326,7 @@ class Cluster:
             instrument=instrument,
             storage=None if disk is None else SimStorage(host, disk, on_commit),
             lifecycle=lifecycle_of(server),
-            hooks={name: self.wrap(instance.name, hook) for name, hook in hooks_of(server).items()},
+            hooks={name: self.wrap(instance.name, hook) for name, hook in hooks.items()},
             on_retire=lambda: self.drain(instance),
             context=context,
             start_child=partial(self._start_child, instance, host),
@@ -327,7 +334,7 @@ class Cluster:
         )
         bind(server, context)
         self.on_context(context)
-        self.on_instance(serving, context)
+        self.on_instance(serving, context, ({**functions, **hooks}, partial(self.wrap, instance.name)))
         self._record(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
         host.spawn(self._start_serving(instance, host, serving), "start")

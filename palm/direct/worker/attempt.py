@@ -18,7 +18,7 @@ from palm.direct.splits import Split
 from palm.direct.worker import cutting
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.calls import Calls
-from palm.direct.worker.flat_rows import FlatRunner, flat_function
+from palm.direct.worker.flat_rows import FlatRunner
 from palm.direct.worker.inputs import SplitInput
 from palm.direct.worker.outcomes import Block, Outcome
 from palm.direct.worker.outputs import Outputs
@@ -150,7 +150,7 @@ class Attempt:
 
     def _run_functions(self, source: SplitInput, outputs: Outputs, calls: Calls, bypass: Bypass) -> None:
         name = self._request.functions[0]
-        flat = flat_function(self._instance.functions[name], name) if self._may_bypass_scheduler() else None
+        flat = self._worker.flat_function(name) if self._may_bypass_scheduler() else None
         shortcut = None
         if flat is not None:
             runner = FlatRunner(bypass, name, flat)
@@ -163,14 +163,14 @@ class Attempt:
         name, *later_functions = self._request.functions
         if later_functions or self._request.deadline_s is not None:
             return False
-        if instance.invoker.context.begins is not None:  # the simulator and recordings time each message
+        if self._worker.is_recording:  # a slice would have only one row
             return False
         return instance.capacities[name].is_plain and not instance.settings.traits.kind.names_branches
 
     def _run_map_reduce(
         self, source: SplitInput, sink: SinkFiles, outputs: Outputs, calls: Calls, bypass: Bypass
     ) -> None:
-        flat = flat_function(self._instance.invoker.outcomes.function("map"), "map")
+        flat = self._worker.flat_function("map")
         shuffle = Shuffle(bypass, self._request.functions[0], sink, self._answer, flat)
         if self._request.split.partitions:
             blocks = shuffle.merged_blocks(self._request)

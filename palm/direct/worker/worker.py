@@ -11,9 +11,11 @@ import msgspec
 
 from palm.connectors.files.csv_rows import FileDecisions
 from palm.direct.worker.allowed import AllowedFiles
+from palm.direct.worker.flat_rows import FlatFunction, flat_function
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
 from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.declarations.functions import Tracing
 from palm.runtime.user_code.declarations.json_schemas import describe_functions
 
 REMEMBERED_FILES = 64
@@ -28,12 +30,15 @@ class Worker:
         decisions: The decisions about recent CSV files.
     """
 
-    def __init__(self, instance: ServerInstance, create_signal: Callable[[], Signal]) -> None:
+    def __init__(
+        self, instance: ServerInstance, create_signal: Callable[[], Signal], tracing: Tracing | None = None
+    ) -> None:
         self.instance = instance
         self.create_signal = create_signal
         self.allowed = AllowedFiles(instance.settings.allow_files)
         self.numbers = count()
         self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
+        self._tracing = tracing
 
     @cached_property
     def columns(self) -> dict[str, FunctionColumns]:
@@ -42,6 +47,21 @@ class Worker:
         described = describe_functions(instance.name, instance.signatures, instance.settings.traits)
         encoded = msgspec.json.encode({name: function["columns"] for name, function in described.items()})
         return msgspec.json.decode(encoded, type=dict[str, FunctionColumns])
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether this is a real process that records the start of each message."""
+        return self._tracing is None and self.instance.invoker.context.begins is not None
+
+    def flat_function(self, name: str) -> FlatFunction | None:
+        """Return the function or hook of this name, if its payload is flat."""
+        if self._tracing is None:
+            return flat_function(self.instance.invoker.outcomes.function(name), name)
+        originals, wrap = self._tracing
+        flat = flat_function(originals[name], name)
+        if flat is not None:
+            flat.method = wrap(flat.method)  # so that the simulator sees these calls too, and can inject faults
+        return flat
 
     def remember(self, key: bytes, decisions: FileDecisions) -> None:
         """Keep a file's decisions for its other splits. Their threads need the atomic `popitem`."""
