@@ -92,7 +92,7 @@ class CsvRows:
         fields: Mapping[str, Field],
         *,
         is_tsv: bool,
-        reopen: Callable[[], ContextManager[io.TextIOWrapper]],
+        reopen: Callable[[], ContextManager[Iterator[str]]],
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 

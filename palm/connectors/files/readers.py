@@ -121,9 +121,21 @@ def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[
 
 
 @contextmanager
-def _open_text(location: Location, text: TextFile) -> Iterator[io.TextIOWrapper]:
+def _open_text(location: Location, text: TextFile) -> Iterator[Iterator[str]]:
     with location.open_for_reading(text.name) as file:
-        yield io.TextIOWrapper(file, text.encoding, "replace", "")
+        yield _bounded_lines(io.TextIOWrapper(file, text.encoding, "replace", ""))
+
+
+def _bounded_lines(file: io.TextIOWrapper) -> Iterator[str]:
+    """Yield the lines of a file. One that is too long for a message fails anyway, and so counts as blank."""
+    read_line = partial(file.readline, MAX_PAYLOAD_BYTES + 1)
+    for line in iter(read_line, ""):
+        if len(line) <= MAX_PAYLOAD_BYTES:
+            yield line
+            continue
+        while line and line[-1] not in "\r\n":
+            line = read_line()
+        yield "\n"
 
 
 def _detect_format(location: Location, name: str) -> Format | None:
