@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+import msgspec
 from msgspec import Struct
 
 from palm.connectors.files.read_options import Format, ReadOptions
@@ -108,6 +109,19 @@ class Answer(Struct, kw_only=True):
     rest: list[Split] = []
     types: bytes = b"[null,null]"
     ran_s: float = 0
+
+
+def encode_request(request: SplitRequest, *, needs_current_worker: bool) -> bytes:
+    """Encode a request. Release 0.7.0 would ignore the fields that it does not know, but rejects a list."""
+    return msgspec.msgpack.encode([request] if needs_current_worker else request)
+
+
+def decode_request(payload: bytes) -> SplitRequest:
+    decoded: SplitRequest | tuple[SplitRequest] = _decode_either(payload)
+    return decoded[0] if isinstance(decoded, tuple) else decoded
+
+
+_decode_either = msgspec.msgpack.Decoder(SplitRequest | tuple[SplitRequest]).decode
 
 
 def encode_options(options: ReadOptions) -> dict[str, Any]:

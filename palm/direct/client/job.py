@@ -63,6 +63,8 @@ class DirectJob:
         source = FilesInternals(self._source)
         plan = Plan(context, source.locate_input(), len(workers))
         publisher = Publisher(shared, plan, self._sinks)
+        if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
+            workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
         shared.spawn("sender", sender.run)
 

@@ -23,7 +23,7 @@ from palm.direct.client import sizing
 from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.workers import Workers
-from palm.direct.messages import Answer, Problem, SplitRequest, encode_options
+from palm.direct.messages import Answer, Problem, SplitRequest, encode_options, encode_request
 from palm.direct.splits import Split
 from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore
@@ -31,6 +31,9 @@ from palm.messaging.jobs.runner import JobRunner, MessageMetadata
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
+
+RESEND_PAUSE_S = 0.25
+"""The pause before a split that an outdated worker has rejected is sent again."""
 
 _ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadRequest}
 """The exception for each `Problem.error_class` that is not a `ConnectorError`."""
@@ -99,7 +102,8 @@ class SplitSender:
             request = self._request_for(self._plan.splits[key])
             sequence = next(self._sequences)
             self._in_flight[sequence] = _Sent(key, time.monotonic())
-        return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [msgspec.msgpack.encode(request)])
+        payload = encode_request(request, needs_current_worker=self._workers.must_be_current)
+        return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [payload])
 
     def _can_send(self) -> bool:
         if not self._queue:
@@ -195,6 +199,10 @@ class SplitSender:
         if problem.error_class == "JobChanged":
             self._plan.check_files()
         self._workers.refresh()
+        if self._workers.is_outdated(peer):  # the load balancer had no other instance to choose
+            self._workers.check_any_allowed()
+            time.sleep(RESEND_PAUSE_S)
+            return
         with self._shared.changed:
             self._workers.avoid(peer)
             if not problem.is_local or not self._workers.usable:

@@ -19,14 +19,19 @@ class Workers:
 
     Attributes:
         avoided: The workers that get no splits for now. The client's load balancer reads this very set.
+        are_all_current: Whether no instance of release 0.7.0 may have a split.
+        must_be_current: Whether the job has an option that such an instance would get wrong.
     """
 
     def __init__(self, shared: SharedState, server: str) -> None:
         self.avoided: set[Peer] = set()
+        self.are_all_current = False
+        self.must_be_current = False
         self._shared = shared
         self._server = server
         self._instances: dict[Peer, Instance] = {}
         self._failed_at: dict[Peer, float] = {}
+        self._outdated: set[Peer] = set()
         self._allowed_at = time.monotonic()
         self.refresh()
 
@@ -43,18 +48,36 @@ class Workers:
         engine = core.run_steps(core.connect)
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
         links = [link for link in links if link.instance.server == self._server]
+        allowed = [link for link in links if link.instance.allows_files]
+        outdated = {link.instance.peer for link in allowed if not link.instance.has_current_splits}
+        if self.must_be_current:
+            allowed = [link for link in allowed if link.instance.has_current_splits]
         now = time.monotonic()
         # Like any job, this one waits for a server that has no instances.
-        if not links or any(link.instance.allows_files for link in links):
+        if not links or allowed:
             self._allowed_at = now
-        instances = [link.instance for link in links if link.instance.runs_splits and not link.draining]
+        instances = [link.instance for link in allowed if link.instance.runs_splits and not link.draining]
         with self._shared.changed:
             self._instances = {instance.peer: instance for instance in instances}
+            self.are_all_current = not outdated
             for peer, failed_at in list(self._failed_at.items()):
                 if now - failed_at >= AVOID_S:
                     del self._failed_at[peer]
                     self.avoided.discard(peer)
+            if self.must_be_current:
+                self._outdated |= outdated
+                self.avoided |= self._outdated
             self._shared.changed.notify_all()
+
+    def require_current(self) -> None:
+        """Give no splits to instances of release 0.7.0. Raises BadRequest if there are only such instances."""
+        self.must_be_current = True
+        self.refresh()
+        self.check_any_allowed()
+
+    def is_outdated(self, peer: Peer) -> bool:
+        """Whether this instance cannot decode the job's requests."""
+        return peer in self._outdated
 
     def avoid(self, peer: Peer) -> None:
         with self._shared.changed:
@@ -72,6 +95,11 @@ class Workers:
             raise self._missing_permission()
 
     def _missing_permission(self) -> BadRequest:
+        if self._outdated:
+            return BadRequest(
+                f"the instances of {self._server!r} that may read and write files have release 0.7.0, which lacks this "
+                "job's options or tables: upgrade them, or omit direct=True"
+            )
         return BadRequest(
             f"no instance of {self._server!r} may read and write files: start it with `palm run "
             "--allow-files PATH` (a release after 0.6.0), or omit direct=True"

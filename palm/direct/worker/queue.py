@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from palm.core.effect import Invoke
 from palm.core.message import Status
 from palm.core.text.names import SPLIT
-from palm.direct.messages import Answer, SplitRequest
+from palm.direct.messages import Answer, decode_request
 from palm.direct.worker.attempt import Attempt
 from palm.direct.worker.problems import Step, problem_of
 from palm.direct.worker.worker import Worker
@@ -48,7 +48,7 @@ class SplitQueue:
         try:
             [payload] = message.effect.batch.payloads
             assert isinstance(payload, bytes), "no earlier stage has failed"
-            request = msgspec.msgpack.decode(payload, type=SplitRequest)
+            request = decode_request(payload)
             answer = Attempt(self.worker, message, request, step).run()
         except JobCancelled:
             return Status.CANCELLED
