@@ -4,7 +4,7 @@ FROM $BASE
 COPY pyproject.toml README.md LICENSE requirements.lock /src/
 COPY palm /src/palm
 # The lock file lists the development tools too, so it only chooses the versions.
-RUN python -m pip install --no-cache-dir --constraint /src/requirements.lock '/src[gateway,postgres]' \
+RUN python -m pip install --no-cache-dir --constraint /src/requirements.lock '/src[gateway,postgres,parquet,s3]' \
     && install -d -o 1000 -g 1000 /var/lib/palm
 ENV PALM_DLQ=/var/lib/palm PYTHONUNBUFFERED=1
 USER 1000:1000

@@ -22,7 +22,7 @@ import imported_image
 from packaging.requirements import Requirement
 
 DISTRIBUTION = "palm-cluster"
-EXTRAS = ("gateway", "postgres")
+EXTRAS = ("gateway", "postgres", "parquet", "s3")
 """The extras that the Dockerfile installs."""
 HOME = "/usr/local"
 # The dynamic linker searches here by default, so neither a cache nor LD_LIBRARY_PATH is needed.

@@ -6,6 +6,7 @@ field needs a default that means what the earlier releases do.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import fields
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -15,6 +16,8 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
+from palm.connectors.files.csv_cells import Spellings
+from palm.connectors.files.csv_rows import FileDecisions, Survey
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.direct.splits import Slice, Split, WrittenFile, WrittenTable
 from palm.errors import BadRequest
@@ -36,6 +39,46 @@ class Target(Struct, frozen=True):
     schema: bytes | None
 
 
+class SpellingCounts(Struct, frozen=True):
+    """The attributes of `Spellings`."""
+
+    of_numbers: dict[str, int]
+    of_untyped: dict[str, int]
+    of_dates: dict[str, dict[str, int]]
+
+
+class Conclusions(Struct, frozen=True):
+    """The `FileDecisions` of a CSV file, for other workers."""
+
+    quoting: bool | None = None
+    spellings: SpellingCounts | None = None
+
+    @classmethod
+    def of(cls, decisions: FileDecisions) -> Conclusions:
+        spellings = decisions.spellings
+        if spellings is None:
+            return cls(decisions.quoting)
+        of_dates = {column: dict(counts) for column, counts in spellings.of_dates.items()}
+        return cls(decisions.quoting, SpellingCounts(dict(spellings.of_numbers), dict(spellings.of_untyped), of_dates))
+
+    def add_to(self, decisions: FileDecisions) -> None:
+        if self.quoting is not None:
+            decisions.quoting = self.quoting
+        if self.spellings is not None:
+            spellings = Spellings()
+            spellings.of_numbers.update(self.spellings.of_numbers)
+            spellings.of_untyped.update(self.spellings.of_untyped)
+            spellings.of_dates = {column: Counter(counts) for column, counts in self.spellings.of_dates.items()}
+            decisions.spellings = spellings
+
+    def combined_with(self, other: Conclusions) -> Conclusions:
+        quoting = other.quoting if self.quoting is None else self.quoting
+        return Conclusions(quoting, self.spellings or other.spellings)
+
+    def has(self, survey: Survey) -> bool:
+        return (self.quoting if survey == "quoting" else self.spellings) is not None
+
+
 class SplitRequest(Struct, frozen=True, kw_only=True):
     """A split, and everything else that a worker needs to run it.
 
@@ -48,6 +91,8 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         run_s: The time after which the worker answers with the rest of the split.
         piece_bytes: Unless it is 0, the worker only cuts up to `max_pieces` of this size off the split.
         slices: For each table, in the order of the input, its slices for the split's partitions.
+        conclusions: What other workers know about the split's file, or None if the client cannot share surveys.
+        survey: If it is set, the worker only makes this survey of the split's file.
     """
 
     split: Split
@@ -64,6 +109,8 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     piece_bytes: int
     max_pieces: int
     slices: list[list[Slice]]
+    conclusions: Conclusions | None = None
+    survey: Survey | None = None
 
 
 class Failed(Struct, frozen=True):
@@ -90,11 +137,17 @@ class FailedRow(Struct, frozen=True):
 
 
 class Problem(Struct, frozen=True):
-    """The reason why a worker could not run a split. If `is_local`, another worker may be able to."""
+    """The reason why a worker could not run a split.
+
+    Attributes:
+        is_local: Whether another worker may be able to run it.
+        has_reconnected: Whether this worker may be able to, because it has dropped its connection to the storage.
+    """
 
     error_class: str
     text: str
     is_local: bool
+    has_reconnected: bool = False
 
 
 class Answer(Struct, kw_only=True):
@@ -109,6 +162,9 @@ class Answer(Struct, kw_only=True):
     rest: list[Split] = []
     types: bytes = b"[null,null]"
     ran_s: float = 0
+    conclusions: Conclusions | None = None
+    needed_survey: Survey | None = None
+    """The survey without which the rest cannot be read."""
 
 
 def encode_request(request: SplitRequest, *, needs_current_worker: bool) -> bytes:

@@ -106,3 +106,8 @@ class WrittenTable(Struct, frozen=True):
 def version_of(file: FileInfo) -> str:
     # An object store's listing can have more precise times than its answer about one object.
     return f"{file.size} bytes, {file.etag or file.written_at}"
+
+
+def has_version(file: FileInfo, version: str) -> bool:
+    # Some object stores put an ETag in quote marks in one kind of answer, and not in another.
+    return version_of(file).replace('"', "") == version.replace('"', "")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from itertools import chain, islice, repeat
 from types import GenericAlias
-from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
 
 import msgspec
 
@@ -65,6 +65,18 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
 
 
+Survey = Literal["quoting", "spellings"]
+"""The attribute of `FileDecisions` that a pass through a file settles."""
+
+
+class SurveyNeeded(Exception):
+    """The next rows need a pass through the file, which their reader may not make. The reader is then unusable."""
+
+    def __init__(self, survey: Survey) -> None:
+        super().__init__(survey)
+        self.survey = survey
+
+
 @dataclass(slots=True)
 class FileDecisions:
     """The conclusions that take a pass through the whole file. Each is None until a row needs it.
@@ -82,7 +94,8 @@ class CsvRows:
 
     Attributes:
         types: The types to which columns are converted.
-        decisions: They may be replaced with those of another reader of the same file, before the first `read`.
+        decisions: The conclusions so far, which other readers of the file may share.
+        may_survey: Whether `read` may make a pass through the file. Otherwise it raises SurveyNeeded.
     """
 
     def __init__(
@@ -93,6 +106,7 @@ class CsvRows:
         *,
         is_tsv: bool,
         reopen: Callable[[], ContextManager[Iterator[str]]],
+        decisions: FileDecisions | None = None,
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 
@@ -125,7 +139,10 @@ class CsvRows:
                 fields=[*fields, *options.types],
             )
         )
-        self.decisions = FileDecisions(True if options.quoting is None and self.delimiter != "\t" else options.quoting)
+        self.may_survey = True
+        self.decisions = decisions or FileDecisions()
+        if options.quoting is not None or self.delimiter != "\t":
+            self.decisions.quoting = options.quoting is not False
         rows = split_rows(sample[:_SAMPLE_LINES], self.delimiter, quoting=options.quoting is not False)
         first_line = next((line for line in sample if line.strip(BLANK)), "")
         is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
@@ -191,6 +208,17 @@ class CsvRows:
 
     def tell(self) -> Any:
         return None if self._pending_lines else self.text.tell()
+
+    def survey(self, survey: Survey) -> None:
+        """Make a pass through the file now, unless its conclusion is known."""
+        if survey == "spellings":
+            self._survey()
+        else:
+            self._settle_quoting('"')
+
+    def _check_may_survey(self, survey: Survey) -> None:
+        if not self.may_survey:
+            raise SurveyNeeded(survey)
 
     # -- cells --------------------------------------------------------------------------------------------------------
 
@@ -298,6 +326,7 @@ class CsvRows:
     def _survey(self) -> Spellings:
         """Return how the file spells numbers and dates. The first call reads the whole file."""
         if self.decisions.spellings is None:
+            self._check_may_survey("spellings")
             spellings = Spellings()
             with self._reopen() as file:
                 reader = self._parse(islice(file, self._skip_lines, None))
@@ -379,6 +408,7 @@ class CsvRows:
 
     def _settle_quoting(self, text: str) -> None:
         if self.decisions.quoting is None and _OPENING_QUOTE.search(text):
+            self._check_may_survey("quoting")
             with self._reopen() as file:
                 self.decisions.quoting = detect_quoting(islice(file, self._skip_lines, None))
 

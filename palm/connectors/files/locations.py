@@ -104,8 +104,8 @@ class Location:
         except (ImportError, ValueError) as error:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
         protocols = [self.fs.protocol] if isinstance(self.fs.protocol, str) else self.fs.protocol
-        self._has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
-        if self._has_buckets:  # fsspec shares its instances, and with them listings that never expire
+        self.has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
+        if self.has_buckets:  # fsspec shares its instances, and with them listings that never expire
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
@@ -148,7 +148,7 @@ class Location:
         """Yield the entries that may match the rest of the pattern. `directory` is empty or ends with a slash."""
         # fsspec strips all final slashes from a path, so any after the first must be part of the prefix.
         prefix = _EXTRA_SLASHES.findall(self.root + directory)[0] + _LITERAL_START.findall(segments[0])[0]
-        if is_flat := self._has_buckets and bool(prefix or segments[0] == "**"):
+        if is_flat := self.has_buckets and bool(prefix or segments[0] == "**"):
             # One listing covers all levels, and asks only for the keys that can match.
             infos = self.fs.find(self.root + directory, detail=True, **({"prefix": prefix} if prefix else {})).values()
         else:
@@ -201,7 +201,7 @@ class Location:
                 raise cause from None
             return None
         except OSError:
-            if not self._has_buckets:
+            if not self.has_buckets:
                 raise
         # S3 denies access to a missing key unless the credentials may list the whole bucket, and never says why a HEAD
         # request has failed. A listing has the answer or the cause.
@@ -211,7 +211,7 @@ class Location:
 
     def _is_directory(self, path: str) -> bool:
         info = self._info(path)
-        is_marker = self._has_buckets and info is not None and not info.get("size")
+        is_marker = self.has_buckets and info is not None and not info.get("size")
         return info is not None and (info["type"] == "directory" or is_marker and bool(self._list(path)))
 
     def file_info(self, name: str) -> FileInfo | None:
@@ -224,7 +224,7 @@ class Location:
 
     def check_bucket(self) -> None:
         """Raise BadRequest if the path is in a bucket that does not exist."""
-        if self._has_buckets and (missing := self.missing_parent()):
+        if self.has_buckets and (missing := self.missing_parent()):
             raise BadRequest(f"{self.url} cannot be written, because {missing} does not exist")
 
     def missing_parent(self, name: str = "") -> str | None:
@@ -236,7 +236,7 @@ class Location:
             was_directory = name not in ("", self.pattern) and not glob.has_magic(self.pattern)
             directory = self.root + self.pattern if was_directory else self.root
             return None if self._info(directory) else f"the directory {directory}"
-        if self._has_buckets:
+        if self.has_buckets:
             bucket = self.root.partition("/")[0]
             try:
                 # Credentials for one prefix may not ask about the bucket.
@@ -308,10 +308,11 @@ class Location:
 
         self._make_parent(new)
         if self.is_local:
-            with suppress(FileNotFoundError):  # keep the permissions of a file that is replaced
+            # Keep the permissions of a file that is replaced, unless a worker with another user owns the new one.
+            with suppress(FileNotFoundError, PermissionError):
                 os.chmod(self.root + old, os.stat(self.root + new).st_mode & 0o777)
             os.replace(self.root + old, self.root + new)
-        elif self._has_buckets or type(self.fs).mv is AbstractFileSystem.mv:
+        elif self.has_buckets or type(self.fs).mv is AbstractFileSystem.mv:
             with self._naming_cause(old):
                 self.fs.cp_file(self.root + old, self.root + new)
             self.fs.rm_file(self.root + old)
@@ -327,7 +328,7 @@ class Location:
             with suppress(FileNotFoundError):
                 self.fs.rm_file(f"{self.root}{directory}/{name}")
         try:
-            if not self._has_buckets and self.exists(directory):  # an object store has no empty directories
+            if not self.has_buckets and self.exists(directory):  # an object store has no empty directories
                 self.fs.rmdir(self.root + directory)
         except OSError as error:
             # The lost attempt of a direct job may still be writing.
@@ -335,6 +336,7 @@ class Location:
                 raise
 
     def _open(self, name: str, mode: str) -> Any:
+        """Open a file without decompressing it."""
         # fsspec's in-memory files share one position among all readers, so return a copy.
         if self.fs.protocol == "memory" and mode == "rb":
             return io.BytesIO(self.fs.cat_file(self.root + name))
@@ -349,12 +351,12 @@ class Location:
         try:
             yield
         except OSError as error:
-            if self._has_buckets and not isinstance(error, FileNotFoundError | PermissionError):
+            if self.has_buckets and not isinstance(error, FileNotFoundError | PermissionError):
                 self._list(self.root + name)
             raise
 
     def _make_parent(self, name: str) -> None:
-        if not self._has_buckets and not self._is_directory(parent := posixpath.dirname(self.root + name)):
+        if not self.has_buckets and not self._is_directory(parent := posixpath.dirname(self.root + name)):
             self.fs.makedirs(parent, exist_ok=True)
 
     def _sync(self, name: str) -> None:

@@ -6,6 +6,7 @@ import math
 import re
 from decimal import Decimal
 from functools import partial
+from itertools import accumulate
 from typing import Any, BinaryIO, Callable, Iterator, Mapping
 
 import msgspec
@@ -129,6 +130,12 @@ class ParquetRows:
             for batch in self._file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
                 yield batch.slice(min(max(first_row - start, 0), len(batch)))
                 start += len(batch)
+
+    def row_group_starts(self) -> list[int]:
+        """Return the number of rows before each row group."""
+        metadata = self._file.metadata
+        sizes = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+        return list(accumulate(sizes[:-1], initial=0))
 
     def tell(self) -> Any:
         return self._next_row

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol, Sequenc
 import msgspec
 
 from palm.connectors.files.block import Block
-from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import ParquetRows
 from palm.connectors.files.read_options import Format, ReadOptions
@@ -66,11 +66,13 @@ def open_reader(
     types: JobTypes,
     hinted_fields: Callable[[], Mapping[str, Field]],
     stack: ExitStack,
+    decisions: FileDecisions | None = None,
 ) -> tuple[Reader, Format]:
     """Open a file for parsing, and register it with `stack` to be closed.
 
     The file's column types are added to `types`. `hinted_fields` returns the fields that
-    the receiving function expects, and is called only for a CSV file.
+    the receiving function expects, and is called only for a CSV file. Such a file's reader can share its `decisions`
+    with others.
 
     Raises BadRequest if the file as a whole is not in the expected format.
     """
@@ -87,7 +89,8 @@ def open_reader(
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
         is_tsv = location.inner_name(name).lower().endswith(".tsv")
-        rows = CsvRows(text, options, hinted_fields(), is_tsv=is_tsv, reopen=partial(_open_text, location, text))
+        reopen = partial(_open_text, location, text)
+        rows = CsvRows(text, options, hinted_fields(), is_tsv=is_tsv, reopen=reopen, decisions=decisions)
         types.add_source(None if options.chunk else rows.types)
         return rows, format
     deque(islice(text, options.skip_lines), maxlen=0)

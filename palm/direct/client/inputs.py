@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from palm.connectors.files.locations import FileInfo, Location, error_text
 from palm.connectors.files.partitions import Partitions
-from palm.direct.splits import FileRange, version_of
+from palm.direct.splits import FileRange, has_version, version_of
 from palm.errors import ConnectorError, JobChanged
 
 
@@ -27,6 +27,7 @@ class InputFiles:
         self.files = [file for file in stored if file.version]  # see `without_versions`
         self.text_columns: set[str] = set()
         self.total_bytes = 0
+        self.is_in_bucket = location.has_buckets
 
     def add(self, new_files: list[FileRange]) -> None:
         """Add files from `compare`. Raises ConnectorError if the job then has none."""
@@ -50,7 +51,7 @@ class InputFiles:
             info = listed.get(file.name)
             if info is None and file.name in unfinished:
                 raise self._changed(file, "was removed")
-            if info is not None and version_of(info) != file.version:
+            if info is not None and not has_version(info, file.version):
                 raise self._changed(file, "has changed")
         known = {file.name for file in self.files}
         new_names = [name for name in listed if name not in known]

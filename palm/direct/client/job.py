@@ -8,10 +8,12 @@ from functools import partial
 from typing import Any, Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals
+from palm.connectors.files.locations import Location
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route
 from palm.direct.client.failures import load_failed_keys
+from palm.direct.client.permissions import share_like_parent
 from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
 from palm.direct.client.sender import SplitSender
@@ -62,6 +64,7 @@ class DirectJob:
         self._source.open(run.job)
         source = FilesInternals(self._source)
         plan = Plan(context, source.locate_input(), len(workers))
+        self._share_hidden_directories()
         publisher = Publisher(shared, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
             workers.require_current()
@@ -73,6 +76,12 @@ class DirectJob:
             sender.add(plan.add_merges(len(workers)))
             _finish_round(context, plan, workers, publisher)
             _raise_failed_key_later(context)
+
+    def _share_hidden_directories(self) -> None:
+        for files in map(FilesInternals, self._sinks):
+            assert files.file_sink is not None, "the named job has opened its sinks"
+            if files.url.startswith(("/", "file://", "local://")):
+                share_like_parent(Location(files.url, {}, is_output=True).root + files.file_sink.scratch)
 
 
 def _finish_round(context: SenderContext, plan: Plan, workers: Workers, publisher: Publisher) -> None:

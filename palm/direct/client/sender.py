@@ -6,7 +6,7 @@ The splits are the messages of an ordinary job, which finds the workers and rese
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, fields
 from itertools import count
 from typing import Any, NamedTuple, Sequence
@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
+from palm.connectors.files.csv_rows import Survey
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Peer
 from palm.core.route import Route, Stage
@@ -22,6 +23,7 @@ from palm.core.text.names import SPLIT
 from palm.direct.client import sizing
 from palm.direct.client.plan import Plan
 from palm.direct.client.publisher import Publisher
+from palm.direct.client.surveys import Surveys
 from palm.direct.client.workers import Workers
 from palm.direct.messages import Answer, Problem, SplitRequest, encode_options, encode_request
 from palm.direct.splits import Split
@@ -41,6 +43,8 @@ _ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadReq
 
 class _Sent(NamedTuple):
     key: bytes
+    split: Split
+    survey: Survey | None
     sent_at: float
 
 
@@ -72,6 +76,12 @@ class SplitSender:
         self._in_flight: dict[int, _Sent] = {}
         """The splits that have been sent, by their sequence numbers."""
         self._sequences = count()
+        self._surveys = Surveys()
+        self._downloaded_by: dict[bytes, Peer] = {}
+        """The worker that has the start of a queued split in its cache, by the split's key."""
+        self._problems: dict[bytes, Counter[Peer]] = {}
+        """How often each worker has failed at a split, by the split's key."""
+        self._split_options = _SplitOptions.of(options, workers)
 
     def add(self, keys: list[bytes]) -> None:
         """Queue splits of the plan, ahead of all others."""
@@ -85,8 +95,7 @@ class SplitSender:
         if first is None:
             return
         route = (Stage(self._route[0].server, SPLIT),)
-        options = _SplitOptions.of(self._options, self._workers)
-        segment = Segment(self._shared, route, options, first, self._next_inputs, sends_records=False)
+        segment = Segment(self._shared, route, self._split_options, first, self._next_inputs, sends_records=False)
         segment.run(self._on_endings)
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -96,17 +105,29 @@ class SplitSender:
         shared = self._shared
         with shared.changed:
             shared.wait(lambda: shared.has_all_inputs or self._can_send())
-            if not self._queue:
+            key = self._next_key()
+            if key is None:
                 return None
-            key = self._queue.popleft()
-            request = self._request_for(self._plan.splits[key])
+            self._queue.remove(key)
+            split = self._plan.splits[key]
+            survey = self._surveys.begin(split)
+            request = self._request_for(split, survey)
             sequence = next(self._sequences)
-            self._in_flight[sequence] = _Sent(key, time.monotonic())
+            self._in_flight[sequence] = _Sent(key, split, survey, time.monotonic())
+            if key in self._downloaded_by:
+                self._split_options.preferred[sequence] = self._downloaded_by.pop(key)
         payload = encode_request(request, needs_current_worker=self._workers.must_be_current)
         return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [payload])
 
+    def _next_key(self) -> bytes | None:
+        for key in self._queue:
+            split = self._plan.splits.get(key)
+            if split is not None and not self._surveys.must_wait(split):
+                return key
+        return None
+
     def _can_send(self) -> bool:
-        if not self._queue:
+        if self._next_key() is None:
             return False
         if not self._in_flight:  # even without a worker, so that the job waits for one like any other
             return True
@@ -118,7 +139,7 @@ class SplitSender:
         writes_results = self._plan.is_merging or not self._shared.is_reducing
         return self._publisher.needs_schema and writes_results
 
-    def _request_for(self, split: Split) -> SplitRequest:
+    def _request_for(self, split: Split, survey: Survey | None) -> SplitRequest:
         shared = self._shared
         workers = len(self._workers)
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
@@ -137,32 +158,41 @@ class SplitSender:
             max_payload_bytes=shared.core.max_payload_bytes,
             run_s=sizing.FIRST_RUN_S if self._is_probing else self._pace.run_s(share_bytes, workers),
             piece_bytes=sizing.piece_bytes(split, share_bytes),
-            max_pieces=max(2, workers),
+            max_pieces=1 if self._has_caches else max(2, workers),
             slices=self._plan.slices_of(split.partitions),
+            conclusions=self._surveys.conclusions_for(split),
+            survey=survey,
         )
+
+    @property
+    def _has_caches(self) -> bool:
+        """Whether the workers keep what they have downloaded. Each then cuts off one piece, and runs that itself."""
+        return self._plan.inputs.is_in_bucket and self._workers.are_all_current
 
     def _estimate_read_bytes(self) -> float:
         """Return how much of the splits in flight the workers have probably done."""
         now = time.monotonic()
         read_bytes = 0.0
         for sent in self._in_flight.values():
-            split = self._plan.splits.get(sent.key)
-            if split is not None:  # otherwise its answer has just been committed
-                read_bytes += min(split.size_bytes, self._pace.bytes_per_s * (now - sent.sent_at))
+            if sent.key in self._plan.splits:  # otherwise its answer has just been committed
+                read_bytes += min(sent.split.size_bytes, self._pace.bytes_per_s * (now - sent.sent_at))
         return read_bytes
 
     # -- answers ------------------------------------------------------------------------------------------------------
 
     def _on_endings(self, _: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
         for sequence, ending in zip(sequences, endings, strict=True):
-            next_keys = self._on_ending(self._in_flight[sequence].key, ending)
+            sent = self._in_flight[sequence]
+            next_keys = self._on_ending(sent.key, sent.split, ending)
             with self._shared.changed:
                 del self._in_flight[sequence]
+                self._split_options.preferred.pop(sequence, None)
+                if sent.survey is not None:
+                    self._surveys.end(sent.split)
                 self.add(next_keys)
 
-    def _on_ending(self, key: bytes, ending: Ending) -> list[bytes]:
+    def _on_ending(self, key: bytes, split: Split, ending: Ending) -> list[bytes]:
         """Commit the end of an attempt, and return the keys of the splits to send next."""
-        split = self._plan.splits[key]
         if isinstance(ending, DeadLettered) and not split.evidence:
             # A worker will divide the split without running it, to find the row that is to blame.
             return self._plan.replace_split(key, [replace(split, evidence=ending.evidence)])
@@ -175,17 +205,26 @@ class SplitSender:
             return [key]
         if not self._publisher.accepts(answer.files):
             return [key]
+        return self._commit(key, split, answer)
+
+    def _commit(self, key: bytes, split: Split, answer: Answer) -> list[bytes]:
         rest = self._rest_of(split, answer)
-        if answer.ran_s and self._is_probing:
+        if answer.ran_s and self._is_probing and answer.needed_survey is None:
             self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
         self._shared.types.add_dumped(answer.types)
-        return self._plan.commit_answer(key, rest, answer)
+        keys = self._plan.commit_answer(key, rest, answer)
+        with self._shared.changed:
+            self._problems.pop(key, None)
+            self._surveys.add_answer(split, answer)
+            if keys and self._has_caches:
+                self._downloaded_by[keys[0]] = Peer(answer.peer)
+        return keys
 
     def _rest_of(self, split: Split, answer: Answer) -> list[Split]:
         """Learn the function's speed from an answer, and divide the rest of its split among the workers."""
         if not answer.ran_s or not split.ranges:
             return answer.rest
-        if not split.is_suspect:  # such a split is too small to show the speed
+        if not split.is_suspect and answer.needed_survey is None:  # such attempts are too short to show the speed
             rest_bytes = sum(rest.size_bytes for rest in answer.rest)
             self._pace.record(split.size_bytes - rest_bytes, answer.ran_s)
         share_bytes = self._pace.share_bytes(self._plan.left_bytes, len(self._workers))
@@ -204,8 +243,15 @@ class SplitSender:
             time.sleep(RESEND_PAUSE_S)
             return
         with self._shared.changed:
+            problems = self._problems.setdefault(key, Counter())
+            problems[peer] += 1
+            if problem.has_reconnected and problems[peer] == 1:
+                return  # rotated credentials fail once on every worker, and must not stop the job
             self._workers.avoid(peer)
-            if not problem.is_local or not self._workers.usable:
+            # Errors can take longer than a worker is avoided, so also count those that have failed at this split.
+            chances = 2 if problem.has_reconnected else 1
+            untried = [worker for worker in self._workers.usable if problems[worker] < chances]
+            if not problem.is_local or not untried:
                 error = _ERRORS.get(problem.error_class, ConnectorError)(problem.text)
                 self._plan.forget_unread(key)
                 self._shared.stop(error)  # under the lock, or the job could find no splits left, and finish
@@ -218,17 +264,19 @@ class _SplitOptions(SendOptions):
     """The options of the ordinary job whose messages are the splits."""
 
     workers: Workers
+    preferred: dict[int, Peer]
 
     @classmethod
     def of(cls, options: SendOptions, workers: Workers) -> _SplitOptions:
         values: dict[str, Any] = {field.name: getattr(options, field.name) for field in fields(options)}
         values["deadline"] = None  # it applies to each row
-        return cls(workers=workers, **values)
+        return cls(workers=workers, preferred={}, **values)
 
     def create_runner(
         self, core: ClientCore, payloads: Any, route: Route, metadata: MessageMetadata | None = None
     ) -> JobRunner:
         runner = SendOptions.create_runner(self, core, payloads, route, metadata)
         runner.spec.avoided = self.workers.avoided
+        runner.spec.preferred = self.preferred
         runner.encoder.max_bytes = PAYLOAD_CEILING_BYTES
         return runner

@@ -21,12 +21,15 @@ class AllowedFiles:
 
     def locate(self, url: str, *, is_output: bool = False) -> Location:
         """Check a path or glob, and open it with the worker's own credentials."""
+        self.check_url(url, is_output=is_output)
+        return Location(url, {}, is_output=is_output)
+
+    def check_url(self, url: str, *, is_output: bool = False) -> None:
         *outer, last = url.split("::") if is_chained(url) else [url]
         for part in outer:
             if is_output or not part.startswith(_ARCHIVES):
                 self._check(part)
         self._check(last)
-        return Location(url, {}, is_output=is_output)
 
     def check_name(self, url: str, location: Location, name: str) -> None:
         """Check a file in the result of `locate`. It may be a link, or have a name that leads elsewhere."""

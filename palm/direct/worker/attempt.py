@@ -53,19 +53,22 @@ class Attempt:
 
     def run(self) -> Answer | None:
         """Return None if the split must go to another instance."""
-        self._step.is_checking = True
+        self._step.begin("the server cannot run the job", "checking")
         self._check_functions()
         if not all(map(self._instance.can_run, self._request.functions)):
             return None
-        source = SplitInput(self._worker, self._request, self._types, self._step)
+        source = SplitInput(self._worker, self._request, self._types, self._step, self._answer)
         sinks = self._open_sinks()
-        self._step.is_checking = False
 
+        if self._request.survey is not None:
+            source.survey(self._request.survey)
+            return Answer(rest=[self._request.split], conclusions=self._answer.conclusions)
         pieces = self._divide(source)
         if pieces:
-            return Answer(rest=pieces)
+            return Answer(rest=pieces, conclusions=self._answer.conclusions)
         began = self._instance.host.now()
         self._run_rows(source, sinks)
+        source.check_unchanged()
         self._answer.types = self._types.dump()
         self._answer.ran_s = (self._instance.host.now() - began + 1) / 1e9  # never 0, which would mean a cut
         return self._answer
@@ -93,7 +96,7 @@ class Attempt:
             self._types.fetch_result()
         sinks = []
         for index, target in enumerate(self._request.targets):
-            self._step.begin(f"{without_secrets(target.url)} cannot be written", is_checking=True)
+            self._step.begin(f"{without_secrets(target.url)} cannot be written", "checking")
             sinks.append(SinkFiles(index, target, self._worker.allowed, self._types, self._answer))
         return sinks
 
@@ -104,6 +107,7 @@ class Attempt:
         request = self._request
         split = request.split
         if split.partitions and split.evidence:
+            self._step.activity = "reading"  # no other worker should try
             raise ConnectorError(f"the tables of the map-reduce cannot be merged: {split.evidence}")
         if split.ranges and not split.is_single and self._has_crashed_workers():
             return self._narrow(source)
@@ -142,7 +146,12 @@ class Attempt:
             closing(Bypass(instance, request.functions[0], turn, messages, signal)) as bypass,
         ):
             if request.split.evidence:
-                self._write(calls.run(source.blocks(as_columns=False), self._dead_letters), outputs, calls, turn)
+                self._write(
+                    calls.run(source.blocks(calls.block_size, as_columns=False), self._dead_letters),
+                    outputs,
+                    calls,
+                    turn,
+                )
             elif instance.settings.traits.kind.maps:
                 self._run_map_reduce(source, sinks[0], outputs, calls, bypass)
             else:
@@ -156,7 +165,12 @@ class Attempt:
             runner = FlatRunner(bypass, name, flat)
             outputs.flat_fields = runner.result_fields
             shortcut = runner.run_block
-        self._write(calls.run(source.blocks(as_columns=flat is not None), shortcut), outputs, calls, bypass.turn)
+        self._write(
+            calls.run(source.blocks(calls.block_size, as_columns=flat is not None), shortcut),
+            outputs,
+            calls,
+            bypass.turn,
+        )
 
     def _may_bypass_scheduler(self) -> bool:
         instance = self._instance
@@ -175,7 +189,7 @@ class Attempt:
         if self._request.split.partitions:
             blocks = shuffle.merged_blocks(self._request)
         else:
-            blocks = calls.run(source.blocks(as_columns=flat is not None), shuffle.run_block)
+            blocks = calls.run(source.blocks(calls.block_size, as_columns=flat is not None), shuffle.run_block)
         self._write(blocks, outputs, calls, bypass.turn)
         shuffle.flush()
 
@@ -189,13 +203,14 @@ class Attempt:
         """Write the outcomes, and put the rows that have not run into the answer as a new split."""
         urls = ", ".join(without_secrets(target.url) for target in self._request.targets)
         subject = f"{urls} cannot be written"
+        self._step.begin(subject, "writing")  # a map-reduce reads its tables from the sink too
         rest = Rest(self._request.split)
         for block in blocks:
-            self._step.begin(subject)
+            self._step.begin(subject, "writing")
             rest.add(block)
             outputs.add(block.rows, block.outcomes)
             turn.is_full = outputs.is_full
-        self._step.begin(subject)
+        self._step.begin(subject, "writing")
         outputs.finish()
         turn.check_cancelled()
         self._answer.rest = rest.as_splits(has_unread_rows=calls.has_unread_rows)

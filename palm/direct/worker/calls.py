@@ -15,6 +15,7 @@ from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Finished
 from palm.core.message import Status
 from palm.direct.messages import Failed
+from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.outcomes import Block, Outcome, outcome_of_event
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.row_messages import Origin, RowMessages
@@ -56,6 +57,7 @@ class Calls:
 
     Attributes:
         has_unread_rows: Whether the turn has ended before the split's last block.
+        block_size: The size that the next blocks should have.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class Calls:
         self._messages = messages
         self._signal = signal
         self._enough_rows = [_enough_rows_for(instance, function) for function in functions]
+        self.block_size = BlockSize(max(self._enough_rows), instance.host.now)
         self._running: dict[int, _Running] = {}
         """The blocks in the scheduler, by `Invoke.invoke_id`."""
 

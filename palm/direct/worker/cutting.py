@@ -12,6 +12,7 @@ from math import ceil, inf
 
 from msgspec.structs import replace
 
+from palm.connectors.files.file_source import BATCH_BYTES
 from palm.connectors.files.parquet import ParquetRows
 from palm.direct.splits import FileRange, Position, Split
 from palm.direct.worker import scanning
@@ -19,6 +20,9 @@ from palm.direct.worker.ranges import RangeReader
 
 NARROWING_PIECES = 64
 """The number of pieces of a split that has crashed a worker. It is large because each round costs another crash."""
+
+BLOCKS_PER_PIECE = 16
+"""The precision with which the reader finds the end of a piece."""
 
 
 def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
@@ -29,15 +33,15 @@ def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
     offsets = [whole.start.offset + whole.size_bytes * number // count for number in range(1, cuts + 1)]
     starts = _find_quickly(source, offsets, piece_bytes)
     if not starts and count > max_pieces:
-        starts = _read_through(source, max_pieces, max_pieces * piece_bytes)
+        starts = _read_through(source, max_pieces, max_pieces * piece_bytes, piece_bytes)
     elif not starts:
-        starts = _read_through(source, count, inf)
+        starts = _read_through(source, count, inf, piece_bytes)
     return [Split([piece]) for piece in _pieces(whole, starts)]
 
 
 def narrow(source: RangeReader) -> list[Split]:
     """Return the pieces of a range that may have crashed a worker."""
-    pieces = _pieces(source.range, _read_through(source, NARROWING_PIECES, inf))
+    pieces = _pieces(source.range, _read_through(source, NARROWING_PIECES, inf, source.range.size_bytes))
     splits = []
     for piece in pieces:
         is_single = len(pieces) == 1 or piece.stop_line == piece.start.line + 1
@@ -59,14 +63,14 @@ def _find_quickly(source: RangeReader, offsets: list[int], piece_bytes: int) -> 
     """Return the start of a message near each offset, for as many as can be found without parsing the rows."""
     if source.options.chunk:  # only the reader knows where a chunk ends
         return []
+    if isinstance(source.reader, ParquetRows):
+        return _rows_at(source.range, source.reader, offsets)
     if piece_bytes < 4 * scanning.SCAN_BYTES:  # a scan would be too coarse
         return []
-    if isinstance(source.reader, ParquetRows):
-        return _rows_at(source.range, source.reader.row_count, offsets)
     return scanning.scan(source, offsets)
 
 
-def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Position]:
+def _read_through(source: RangeReader, count: int, max_bytes: float, piece_bytes: int) -> list[Position]:
     """Divide the first `max_bytes` into `count` pieces of equally many lines. Returns where the later pieces and the
     rest begin.
     """
@@ -75,7 +79,7 @@ def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Pos
     rest_start = None
     last_line = 0
     messages = 0
-    for rows in source.blocks():
+    for rows in source.blocks(max_bytes=min(BATCH_BYTES, piece_bytes // BLOCKS_PER_PIECE + 1)):
         position = rows.position_of(0)
         if block_starts and position.offset - whole.start.offset >= max_bytes:
             rest_start = position
@@ -84,6 +88,8 @@ def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Pos
         last_line = rows.lines[-1]
         messages += len(set(rows.lines))
 
+    if rest_start is None:  # the last message is larger than a piece
+        count = max(count, 2)
     count = min(count, messages)
     stop_offset = whole.stop_offset if rest_start is None else rest_start.offset
     starts = []
@@ -98,13 +104,26 @@ def _read_through(source: RangeReader, count: int, max_bytes: float) -> list[Pos
     return starts
 
 
-def _rows_at(whole: FileRange, row_count: int, offsets: list[int]) -> list[Position]:
-    """Return a row for each offset. Any row of a Parquet file can begin a piece."""
+def _rows_at(whole: FileRange, reader: ParquetRows, offsets: list[int]) -> list[Position]:
+    """Return a row near each offset.
+
+    Any row of a Parquet file can begin a piece, but its reader must download and decode the row group up to there. A
+    range is therefore cut between row groups, unless that would leave a piece of twice its intended size.
+    """
     first_line = max(1, whole.start.line)
-    rows = (whole.stop_line or row_count + 1) - first_line
+    stop_line = whole.stop_line or reader.row_count + 1
+    rows = stop_line - first_line
+    if not offsets or rows < 2:
+        return []
+    piece_rows = rows * (offsets[0] - whole.start.offset) // whole.size_bytes
+    group_lines = [row + 1 for row in reader.row_group_starts() if first_line < row + 1 < stop_line]
     starts = []
     for offset in offsets:
         line = first_line + rows * (offset - whole.start.offset) // whole.size_bytes
+        distances = {abs(group_line - line): group_line for group_line in group_lines}
+        if distances and min(distances) <= piece_rows / 2:
+            line = distances[min(distances)]
+            offset = whole.start.offset + whole.size_bytes * (line - first_line) // rows
         if line > first_line:
             starts.append(Position(line, line - 1, offset))
     return starts

@@ -7,51 +7,98 @@ from typing import Iterator
 
 import msgspec
 
-from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.csv_rows import CsvRows, FileDecisions, Survey
 from palm.connectors.files.locations import FileInfo, without_secrets
-from palm.direct.messages import SplitRequest
-from palm.direct.splits import FileRange, version_of
+from palm.direct.messages import Answer, Conclusions, SplitRequest
+from palm.direct.splits import FileRange, has_version
+from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.problems import Step
 from palm.direct.worker.ranges import RangeReader, Rows
+from palm.direct.worker.storage import InputLocation
 from palm.direct.worker.worker import Worker
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
 
 
 class SplitInput:
-    """The ranges of one split. Raises Forbidden if the worker may not read them."""
+    """The ranges of one split. Raises Forbidden if the worker may not read them.
 
-    def __init__(self, worker: Worker, request: SplitRequest, types: JobTypes, step: Step) -> None:
+    It adds to `answer` what it has concluded about a CSV file, or the survey that it needs.
+    """
+
+    def __init__(self, worker: Worker, request: SplitRequest, types: JobTypes, step: Step, answer: Answer) -> None:
         self._worker = worker
         self._request = request
         self._types = types
         self._step = step
-        step.begin(f"{without_secrets(request.url)} cannot be opened", is_checking=True)
-        self._location = worker.allowed.locate(request.url)
+        self._answer = answer
+        self._unchecked: FileRange | None = None
+        """The range that is being read. Its file must be checked again afterwards."""
+        step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
+        worker.allowed.check_url(request.url)
+        self._location = InputLocation(request.url, worker.cache)
 
-    def blocks(self, *, as_columns: bool) -> Iterator[Rows]:
-        """Yield the rows of all ranges. See `RangeReader.blocks`."""
-        for file_range in self._request.split.ranges:
-            with self.open(file_range) as source:
-                for rows in source.blocks(as_columns=as_columns):
+    def blocks(self, block_size: BlockSize, *, as_columns: bool) -> Iterator[Rows]:
+        """Yield the rows of all ranges, and call `check_unchanged` afterwards. See `RangeReader.blocks`."""
+        for index, file_range in enumerate(self._request.split.ranges):
+            with ExitStack() as stack:
+                try:
+                    source = stack.enter_context(self.open(file_range))
+                except JobChanged:
+                    if index == 0:
+                        raise
+                    # Keep the rows of the earlier files. The next attempt begins with this one, and reports it.
+                    yield Rows.placeholder(file_range, file_range.start)
+                    return
+                if isinstance(source.reader, CsvRows):
+                    source.reader.may_survey = not self._shares_surveys(file_range)
+                self._unchecked = file_range
+                for rows in source.blocks(as_columns=as_columns, block_size=block_size):
+                    self._answer.needed_survey = source.needed_survey
                     yield rows
-                    self._step.begin(self._subject_for(file_range))  # the caller has been writing
-                self._check_version(file_range)
+                    self._step.begin(self._subject_for(file_range), "reading")  # the caller has been writing
+                self.check_unchanged()
+
+    def check_unchanged(self) -> None:
+        """Raise JobChanged if the last file has changed while it was being read."""
+        if self._unchecked is not None:
+            self._check_version(self._unchecked)
+            self._unchecked = None
+
+    def survey(self, survey: Survey) -> None:
+        """Make a pass through the file of a split that has one range."""
+        [file_range] = self._request.split.ranges
+        with self.open(file_range) as source:
+            assert isinstance(source.reader, CsvRows), "no other reader asks for a survey"
+            source.reader.survey(survey)
 
     @contextmanager
     def open(self, file_range: FileRange) -> Iterator[RangeReader]:
         request = self._request
-        self._step.begin(self._subject_for(file_range), is_checking=True)
+        self._step.begin(self._subject_for(file_range), "checking")
         self._worker.allowed.check_name(request.url, self._location, file_range.file)
-        info = self._check_version(file_range)
-        self._step.is_checking = False
+        size = self._check_version(file_range).size or 0
+        self._step.begin(self._subject_for(file_range), "reading")
+        self._location.expect((request.prefix, file_range.name, file_range.version), size, file_range.stop_offset)
+        key = self._key_for(file_range)
+        decisions = self._worker.decisions.get(key) or FileDecisions()
+        if request.conclusions is not None:
+            request.conclusions.add_to(decisions)
         with ExitStack() as stack:
-            source = RangeReader(self._location, file_range, info.size or 0, request, self._types, stack)
+            source = RangeReader(self._location, file_range, size, request, self._types, stack, decisions)
             if isinstance(source.reader, CsvRows):
-                key = self._key_for(file_range)
-                source.reader.decisions = self._worker.decisions.get(key, source.reader.decisions)
-                stack.callback(self._worker.remember, key, source.reader.decisions)
+                stack.callback(self._keep_decisions, key, decisions)
             yield source
+
+    def _shares_surveys(self, file_range: FileRange) -> bool:
+        """Whether other workers may have pieces of this file, and the client has one of them survey it."""
+        request = self._request
+        return request.conclusions is not None and len(request.split.ranges) == 1 and not file_range.is_whole_file
+
+    def _keep_decisions(self, key: bytes, decisions: FileDecisions) -> None:
+        self._worker.remember(key, decisions)
+        if len(self._request.split.ranges) == 1:
+            self._answer.conclusions = Conclusions.of(decisions)
 
     def _key_for(self, file_range: FileRange) -> bytes:
         """Identify a file together with all that affects how it is read."""
@@ -63,8 +110,9 @@ class SplitInput:
         return f"{file_range.file} in {self._location.url} cannot be read"
 
     def _check_version(self, file_range: FileRange) -> FileInfo:
+        self._step.begin(self._subject_for(file_range), "checking")
         info = self._location.file_info(file_range.file)
-        if info is not None and version_of(info) == file_range.version:
+        if info is not None and has_version(info, file_range.version):
             return info
         seen = "no" if info is None else "another"
         raise JobChanged(

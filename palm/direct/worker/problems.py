@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 from palm.connectors.files.locations import error_text
 from palm.direct.messages import Problem
-from palm.errors import BadRequest, ConnectorError, Forbidden, JobChanged
+from palm.errors import BadRequest, ConnectorError, Forbidden, JobChanged, PalmError
 from palm.named_jobs.records import escape_for_storage
+
+Activity = Literal["checking", "reading", "writing"]
+
+_PERMISSION_ADVICE = "the worker's user must be able to read the input, and to write to the output folder"
 
 
 class Refused(BadRequest):
@@ -16,23 +21,29 @@ class Refused(BadRequest):
 
 @dataclass(slots=True)
 class Step:
-    """The part of an attempt that is in progress.
-
-    Attributes:
-        subject: The beginning of the message for an error that is raised now.
-        is_checking: Whether such an error only shows that this worker cannot reach the files.
-    """
+    """The part of an attempt that is in progress. `subject` begins the message for an error that is raised now."""
 
     subject: str
-    is_checking: bool = False
+    activity: Activity = "reading"
 
-    def begin(self, subject: str, *, is_checking: bool = False) -> None:
+    def begin(self, subject: str, activity: Activity) -> None:
         self.subject = subject
-        self.is_checking = is_checking
+        self.activity = activity
 
 
-def problem_of(error: Exception, step: Step) -> Problem:
-    is_local = step.is_checking or isinstance(error, OSError | Forbidden | JobChanged)
+def is_storage_error(error: Exception, step: Step) -> bool:
+    """Whether the filesystem has failed, and not PALM's reader or the content of a file."""
+    if isinstance(error, PalmError):
+        return False
+    # Parsers and decompressors raise exceptions of any class too, so files that are being read raise only OSError.
+    return isinstance(error, OSError) or step.activity != "reading"
+
+
+def problem_of(error: Exception, step: Step, *, has_reconnected: bool) -> Problem:
+    is_local = step.activity == "checking" or is_storage_error(error, step) or isinstance(error, Forbidden | JobChanged)
     if isinstance(error, Forbidden | JobChanged | ConnectorError | Refused):
         return Problem(type(error).__name__, escape_for_storage(str(error)), is_local)
-    return Problem("ConnectorError", escape_for_storage(f"{step.subject}: {error_text(error)}"), is_local)
+    text = f"{step.subject}: {error_text(error)}"
+    if isinstance(error, PermissionError) and not has_reconnected:
+        text += f" ({_PERMISSION_ADVICE})"
+    return Problem("ConnectorError", escape_for_storage(text), is_local, has_reconnected)

@@ -11,12 +11,17 @@ from msgspec.structs import replace
 from palm.core.effect import Invoke
 from palm.core.message import Status
 from palm.core.text.names import SPLIT
-from palm.direct.messages import Answer, decode_request
+from palm.direct.messages import Answer, SplitRequest, decode_request
 from palm.direct.worker.attempt import Attempt
-from palm.direct.worker.problems import Step, problem_of
+from palm.direct.worker.problems import Step, is_storage_error, problem_of
+from palm.direct.worker.storage import drop_connections
 from palm.direct.worker.worker import Worker
 from palm.errors import JobCancelled
+from palm.ports.host import Timer
 from palm.runtime.user_code.queues.invocation import Invocation
+
+KEEP_CACHE_NS = 30_000_000_000
+"""How long after its last split a worker keeps what it has downloaded."""
 
 
 class SplitQueue:
@@ -25,9 +30,11 @@ class SplitQueue:
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self._context = worker.instance.invoker.context
+        self._cache_timer: Timer | None = None
 
     def submit(self, effect: Invoke) -> None:
         context = self._context
+        self._keep_cache()
         for sequence, payload in zip(effect.batch.sequences, effect.batch.payloads, strict=True):
             batch = replace(effect.batch, sequences=[sequence], payloads=[payload])
             message = Invocation(replace(effect, batch=batch), context.outcomes)
@@ -42,9 +49,19 @@ class SplitQueue:
 
     def _report(self, message: Invocation, _: int, outcome: Any) -> None:
         self._context.reporter.finish_soon(message, [0], [outcome])
+        self._keep_cache()
+        if self.worker.cache:
+            host = self._context.host
+            self._cache_timer = host.call_at(host.now() + KEEP_CACHE_NS, self.worker.cache.clear)
+
+    def _keep_cache(self) -> None:
+        if self._cache_timer is not None:
+            self._cache_timer.cancel()
+            self._cache_timer = None
 
     def _run(self, message: Invocation) -> bytes | Status:
         step = Step("a split is invalid")
+        request = None
         try:
             [payload] = message.effect.batch.payloads
             assert isinstance(payload, bytes), "no earlier stage has failed"
@@ -53,8 +70,16 @@ class SplitQueue:
         except JobCancelled:
             return Status.CANCELLED
         except Exception as error:  # every filesystem and decompressor has its own exceptions
-            answer = Answer(problem=problem_of(error, step))
+            self.worker.cache.clear()  # a file may have changed while it was downloaded
+            has_reconnected = request is not None and is_storage_error(error, step) and _reconnect(request)
+            answer = Answer(problem=problem_of(error, step, has_reconnected=has_reconnected))
         if answer is None:
             return Status.BUSY
         answer.peer = self.worker.instance.host.transport.peer
         return msgspec.msgpack.encode(answer)
+
+
+def _reconnect(request: SplitRequest) -> bool:
+    """Drop the connections of a job, whose credentials may have been rotated. Returns whether it has any."""
+    dropped = [drop_connections(url) for url in (request.url, *(target.url for target in request.targets))]
+    return any(dropped)

@@ -9,7 +9,7 @@ from typing import Any, Iterator, Mapping, Sequence
 
 from palm.connectors.files.block import Block, ColumnRows
 from palm.connectors.files.chunks import as_chunk
-from palm.connectors.files.csv_rows import CsvRows
+from palm.connectors.files.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
 from palm.connectors.files.file_source import BATCH_BYTES
 from palm.connectors.files.locations import Location, split_compression
 from palm.connectors.files.parquet import ParquetRows
@@ -19,13 +19,14 @@ from palm.connectors.files.text import byte_offset_of
 from palm.core.text.printable import encodable
 from palm.direct.messages import SplitRequest, decode_options
 from palm.direct.splits import FileRange, Position
+from palm.direct.worker.block_size import BlockSize
 from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
 
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
-"""The rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
+"""The most rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
 
 DEADLINE_ROWS = 64
 """The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
@@ -45,6 +46,7 @@ class Rows:
         offsets: The bytes before the first message, and up to the last.
         runs_to_end: Whether it would be slow to continue from `mark`, as in a compressed file.
         result_cells: The fields of all flat results, in one list. Tuples would slow the garbage collector.
+        is_placeholder: Whether the rows could not be read, so that the turn must end before them.
     """
 
     range: FileRange
@@ -55,6 +57,12 @@ class Rows:
     offsets: tuple[int, int]
     runs_to_end: bool
     result_cells: list[Any] = field(default_factory=list)
+    is_placeholder: bool = False
+
+    @classmethod
+    def placeholder(cls, file_range: FileRange, start: Position) -> Rows:
+        offsets = start.offset, start.offset
+        return cls(file_range, [start.line], [b""], None, start.mark, offsets, False, is_placeholder=True)
 
     @property
     def file(self) -> str:
@@ -80,7 +88,11 @@ class Rows:
 
 
 class RangeReader:
-    """An open file of `file_bytes` bytes. `stack` closes it."""
+    """An open file of `file_bytes` bytes. `stack` closes it.
+
+    Attributes:
+        needed_survey: The survey for whose lack `blocks` has ended with a placeholder, if any.
+    """
 
     def __init__(
         self,
@@ -90,7 +102,9 @@ class RangeReader:
         request: SplitRequest,
         types: JobTypes,
         stack: ExitStack,
+        decisions: FileDecisions | None = None,
     ) -> None:
+        self.needed_survey: Survey | None = None
         self.location = location
         self.range = file_range
         self.options = decode_options(request.options)
@@ -99,7 +113,9 @@ class RangeReader:
         self._types = types
         self._block_chars = BLOCK_CHARS // 4 + 1
         name = file_range.file
-        self.reader, self.format = open_reader(location, name, self.options, types, self._hinted_fields, stack)
+        self.reader, self.format = open_reader(
+            location, name, self.options, types, self._hinted_fields, stack, decisions
+        )
         partitions = Partitions([], request.text_columns)
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
         _, compression = split_compression(name)
@@ -107,25 +123,58 @@ class RangeReader:
         if file_range.start.mark is not None:
             self.reader.seek(file_range.start.mark)
 
-    def blocks(self, *, as_columns: bool = False) -> Iterator[Rows]:
-        """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`."""
+    def blocks(
+        self, *, as_columns: bool = False, block_size: BlockSize | None = None, max_bytes: int = BATCH_BYTES
+    ) -> Iterator[Rows]:
+        """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`. `block_size`
+        and `max_bytes` limit the blocks of other rows.
+        """
         id_prefix = None
         if self.format != "whole":
             id_prefix = f"{self._request.prefix}{encodable(self.range.file)}:"
         stop_line = self.range.stop_line
         done = set(self.range.done)
         mark = self.range.start.mark
+        last_line = 0
         while True:
             mark = self.reader.tell() or mark
-            block = self._read(as_columns)
+            try:
+                block = self._read(as_columns, self._count_after(last_line, block_size), max_bytes)
+            except SurveyNeeded as needed:
+                yield from self._unread_rest(last_line, mark, needed.survey)
+                return
             if not block.lines:
                 return
+            last_line = block.lines[-1]
             offsets = self._offset_of(mark), self._offset_of(self.reader.tell() or mark)
             lines, records = _without_lines(self._within_range(block), done)
+            if lines and block_size is not None:
+                block_size.record(len(lines))
             if lines:
                 yield Rows(self.range, lines, self._checked(records), id_prefix, mark, offsets, self.runs_to_end)
-            if stop_line is not None and block.lines[-1] >= stop_line:
+            if stop_line is not None and last_line >= stop_line:
                 return
+
+    def _count_after(self, last_line: int, block_size: BlockSize | None) -> int:
+        """Return how many records to read next."""
+        lines_to_skip = self.range.start.line - 1 - last_line
+        if last_line and lines_to_skip > 0:
+            return min(lines_to_skip, BLOCK_ROWS)
+        count = BLOCK_ROWS if self._request.deadline_s is None else DEADLINE_ROWS
+        if block_size is not None:
+            count = block_size.next_rows(count)
+        if self.range.stop_line is not None:  # the bytes after the range are another worker's to download
+            count = min(count, self.range.stop_line - max(last_line, self.range.start.line - 1))
+        return max(1, count)
+
+    def _unread_rest(self, last_line: int, mark: Any, survey: Survey) -> Iterator[Rows]:
+        """Yield a placeholder for the rows after `last_line`, unless the range has none."""
+        line = max(last_line + 1, self.range.start.line)
+        while line in self.range.done:
+            line += 1
+        if self.range.stop_line is None or line < self.range.stop_line:
+            self.needed_survey = survey
+            yield Rows.placeholder(self.range, Position(line, mark, self._offset_of(mark)))
 
     def _hinted_fields(self) -> Mapping[str, Field]:
         return self._types.payload() or {}
@@ -151,12 +200,12 @@ class RangeReader:
             offset = byte_offset_of(mark)
         return max(start_offset, min(offset, self.range.stop_offset))
 
-    def _read(self, as_columns: bool) -> Block:
+    def _read(self, as_columns: bool, count: int, max_bytes: int) -> Block:
         if self.options.chunk and self.format != "whole":
             return self._read_chunk(self.options.chunk)
         if as_columns and isinstance(self.reader, CsvRows) and not self._constants:
             return self._read_columns(self.reader)
-        return self._read_records(BLOCK_ROWS if self._request.deadline_s is None else DEADLINE_ROWS)
+        return self._read_records(count, max_bytes)
 
     def _read_columns(self, reader: CsvRows) -> Block:
         block = reader.read_columns(self._block_chars, self._request.max_payload_bytes // _MAX_JSON_RATIO)
@@ -167,14 +216,14 @@ class RangeReader:
         return block
 
     def _read_chunk(self, chunk_rows: int) -> Block:
-        lines, records = self._read_records(chunk_rows)
+        lines, records = self._read_records(chunk_rows, BATCH_BYTES)
         messages = as_chunk(list(records), self.reader, self.format, self._constants)
         return Block(list(lines[:1]) * len(messages), messages)
 
-    def _read_records(self, count: int) -> Block:
+    def _read_records(self, count: int, max_bytes: int) -> Block:
         lines: list[int] = []
         records: list[bytes | Unreadable] = []
-        for block, _ in read_records(self.reader, count, BATCH_BYTES):
+        for block, _ in read_records(self.reader, count, max_bytes):
             lines += [0] * len(block.lines) if self.format == "whole" else block.lines
             records += block.records
         if self._constants:

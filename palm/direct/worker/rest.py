@@ -17,6 +17,8 @@ class Rest:
         self._split = split
         self._ranges: dict[int, FileRange] = {}
         """The rest of each file that has one, by its number."""
+        self._advanced: set[int] = set()
+        """The numbers of the files in which a row has ended."""
         self._last_range: FileRange | None = None
 
     def add(self, block: Block) -> None:
@@ -25,11 +27,14 @@ class Rest:
         self._last_range = rows.range
         left = self._ranges.get(rows.range.number)
         if left is None and NoneType not in classes_of(outcomes):
+            self._advanced.add(rows.range.number)
             return
         unrun_lines = {line for line, outcome in zip(rows.lines, outcomes, strict=True) if outcome is None}
         for index, line in enumerate(rows.lines):
             if line in unrun_lines:  # the unreadable rows of a chunk have its line, and are read again with it
                 outcomes[index] = None
+        if not unrun_lines.issuperset(rows.lines):
+            self._advanced.add(rows.range.number)
         if left is None:
             left = replace(rows.range, start=rows.position_of(outcomes.index(None)))
         done_lines = {*left.done, *rows.lines} - unrun_lines
@@ -40,7 +45,11 @@ class Rest:
         """Return one split, or none if all rows have run."""
         if not self._ranges or self._last_range is None:
             return []
-        ranges = list(self._ranges.values())
+        originals = {file_range.number: file_range for file_range in self._split.ranges}
+        ranges = []
+        for number, left in self._ranges.items():
+            # A file without an ended row must still count as not begun, so that it may change.
+            ranges.append(left if number in self._advanced else originals[number])
         if has_unread_rows:
             ranges += self._split.ranges[self._split.ranges.index(self._last_range) + 1 :]
         return [replace(self._split, ranges=ranges)]

@@ -30,6 +30,7 @@ from palm.direct.worker.outcomes import Block, Outcome
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.sink_files import FILE_BYTES, SinkFiles, file_id
 from palm.errors import ConnectorError
+from palm.named_jobs.jobs import OLD_OUTPUT_STAYS
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.pair_field import BadPair
 from palm.runtime.logs.ring import RING
@@ -238,7 +239,8 @@ class Shuffle(MapFolding):
             part = data[table_slice.start - start : table_slice.stop - start]
             if _digest(part) != table_slice.digest:
                 raise ConnectorError(
-                    f"the table {path} has changed since a worker wrote it: delete the job, and run it again"
+                    f"the table {path} has changed since a worker wrote it: delete the job, and run it again. "
+                    f"{OLD_OUTPUT_STAYS}"
                 )
             parts.append(part)
         return parts

@@ -37,7 +37,7 @@ class Turn:
     def must_end(self, rows: Rows) -> bool:
         """Whether to start no more of these rows. Raises JobCancelled if the client no longer needs the split."""
         self.check_cancelled()
-        if self.is_late and not rows.runs_to_end:
+        if rows.is_placeholder or self.is_late and not rows.runs_to_end:
             return True
         return self.is_full or not all(map(self._instance.can_run, self._functions))
 

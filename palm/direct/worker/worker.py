@@ -12,6 +12,7 @@ import msgspec
 from palm.connectors.files.csv_rows import FileDecisions
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_rows import FlatFunction, flat_function
+from palm.direct.worker.storage import BlockCache
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
 from palm.runtime.server_instance import ServerInstance
@@ -27,6 +28,7 @@ class Worker:
 
     Attributes:
         numbers: Yields the numbers for `RowMessages`.
+        cache: The recent blocks of remote input files.
         decisions: The decisions about recent CSV files.
     """
 
@@ -37,6 +39,7 @@ class Worker:
         self.create_signal = create_signal
         self.allowed = AllowedFiles(instance.settings.allow_files)
         self.numbers = count()
+        self.cache = BlockCache()
         self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
         self._tracing = tracing
 
