@@ -6,6 +6,7 @@ which belong to `palm.direct`.
 
 from __future__ import annotations
 
+import time
 from typing import Any, Protocol
 
 from palm.core.message import Instance
@@ -17,6 +18,9 @@ from palm.named_jobs.shared_state import SharedState
 RETRY_CHECK_INTERVAL_S = 1.0
 """How long the job's reader waits for the engine before it looks for retries again."""
 
+WIND_DOWN_S = 4.0
+"""How long an interrupted run waits for the rows that the workers have finished, each of which may have cost money."""
+
 
 class DirectEngine(Protocol):
     """Has the workers read a job's source and write its sinks."""
@@ -25,8 +29,11 @@ class DirectEngine(Protocol):
         """Raise BadRequest unless the server of this instance can run the job. Every run calls this first."""
         ...
 
-    def run(self, run: DirectRun, context: SenderContext) -> None:
-        """Process the rest of the input, and return once all of it is committed and published. The sinks are open."""
+    def run(self, run: DirectRun, context: SenderContext) -> bool:
+        """Process the rest of the input, and return True once all of it is committed and published. The sinks are open.
+
+        If the run is interrupted, collect the workers' finished rows, and return False.
+        """
         ...
 
 
@@ -37,6 +44,8 @@ class DirectRun:
         job: The context with which to open the source.
         options: The options for sending.
         records: The source for the job's reader, which only has to queue retries.
+        has_workers_busy: Set by the engine while there may be finished rows to collect.
+        is_interrupted: Tells the engine to collect them.
     """
 
     def __init__(
@@ -46,6 +55,9 @@ class DirectRun:
         self.job = job
         self.options = options
         self.records = _NoRecords(shared)
+        self.has_workers_busy = False
+        self.is_interrupted = False
+        self._gives_up_at = 0.0
         self._engine = engine
         self._shared = shared
         self._is_read = is_read
@@ -56,11 +68,21 @@ class DirectRun:
         if not self._is_read:
             self._shared.spawn("reader", lambda: self._run(context))
 
+    def wind_down(self) -> bool:
+        """Interrupt the engine, unless that has been done. Returns whether the run can stop now."""
+        with self._shared.changed:
+            if not self.is_interrupted:
+                self.is_interrupted = True
+                self._gives_up_at = time.monotonic() + WIND_DOWN_S
+                self._shared.changed.notify_all()
+        return not self.has_workers_busy or time.monotonic() >= self._gives_up_at
+
     def _run(self, context: SenderContext) -> None:
         shared = self._shared
         shared.wait(lambda: not shared.pending_opens)
-        self._engine.run(self, context)
-        self.records.end()
+        if self._engine.run(self, context):
+            self.records.end()
+        self.has_workers_busy = False
 
 
 class _NoRecords(Connector):

@@ -19,7 +19,7 @@ from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
 from palm.named_jobs import incremental
 from palm.named_jobs.connector import Sink
-from palm.named_jobs.direct_run import DirectEngine
+from palm.named_jobs.direct_run import WIND_DOWN_S, DirectEngine
 from palm.named_jobs.iterable_sources import sinks_of, source_of
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
@@ -27,6 +27,7 @@ from palm.named_jobs.sender import SendOptions
 from palm.named_jobs.streams.reading import StreamState
 
 MAX_NAME_LENGTH = 200
+STOP_POLL_INTERVAL_S = 0.02
 
 
 class _FinishedJob:
@@ -140,8 +141,14 @@ class RunRequest:
 
     def cancel(self, wake: Wake) -> Steps[None]:
         """Stop the job if it is still running, and wait briefly for its last commit."""
-        if self._runner is not None:
-            self._runner.is_cancelled = True
-            for _ in range(100):
-                if self._runner.is_running:
-                    yield STOP_WAIT_S / 100
+        runner = self._runner
+        if runner is None:
+            return
+        runner.is_cancelled = True
+        wait_s = STOP_WAIT_S if self.spec.direct is None else STOP_WAIT_S + WIND_DOWN_S
+        try:
+            for _ in range(round(wait_s / STOP_POLL_INTERVAL_S)):
+                if runner.is_running:
+                    yield STOP_POLL_INTERVAL_S
+        finally:  # also after a second Ctrl-C
+            runner.is_urgent = True

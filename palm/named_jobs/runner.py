@@ -83,6 +83,8 @@ class NamedJobRunner:
         self.is_running = False
         self.is_cancelled = False
         """A flag that any thread can set to stop the run. The run makes one final commit before it stops."""
+        self.is_urgent = False
+        """Another such flag, which keeps a direct job from waiting for its workers' finished rows."""
         self._core = core
         self._spec = spec
         self._route = parse_route(spec.route)
@@ -254,7 +256,7 @@ class NamedJobRunner:
             reader = Reader(shared, job, source, claim.position, claim.is_read)
             shared.spawn("reader", partial(reader.run, context))
             shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec, direct))
-            self._commit_until_drained(shared, claim, reader)
+            self._commit_until_drained(shared, claim, reader, direct)
             for sink in claim.journal_sinks:
                 sink.finish()
         if shared.late_error is not None:
@@ -278,7 +280,16 @@ class NamedJobRunner:
             incremental.record_finish(tx, job.id, claim.owner)
         return job
 
-    def _commit_until_drained(self, shared: SharedState, claim: Claim, reader: Reader) -> None:
+    def _must_stop(self, direct: DirectRun | None) -> bool:
+        if self._core.is_closed:
+            return True
+        if not self.is_cancelled:
+            return False
+        return direct is None or self.is_urgent or direct.wind_down()
+
+    def _commit_until_drained(
+        self, shared: SharedState, claim: Claim, reader: Reader, direct: DirectRun | None
+    ) -> None:
         threads = shared.threads
         committed_at = pruned_at = time.monotonic()
 
@@ -288,7 +299,7 @@ class NamedJobRunner:
         def has_phase_ended() -> bool:
             return not (threads.total() if shared.is_draining else threads["sender"])
 
-        while not (self.is_cancelled or self._core.is_closed):
+        while not self._must_stop(direct):
             with shared.changed:
                 shared.changed.wait_for(
                     lambda: shared.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_INTERVAL_S

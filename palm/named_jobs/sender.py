@@ -154,6 +154,12 @@ class Segment:
                 error = sys.exception()
                 raise_if(complete(scope.leave, None if isinstance(error, JobStopped) else error))
 
+    def request_stop(self, indexes: Sequence[int]) -> None:
+        """Ask the functions of these messages to stop, if they are running. Any thread may call this."""
+        engine, number = self._runner.engine, self._runner.number
+        if engine is not None and number is not None:
+            self._shared.core.world.submit(partial(engine.request_stop, number, tuple(indexes)))
+
     def _pop(self) -> Chunk | None:
         if self._shared.is_stopping:
             raise JobStopped

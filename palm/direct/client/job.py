@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Sequence
 
@@ -22,8 +23,10 @@ from palm.direct.messages import encode_options
 from palm.errors import BadRequest
 from palm.named_jobs.direct_run import DirectRun
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.shared_state import SharedState
 
 REPORT_INTERVAL_S = 1.0
+STOP_REQUEST_INTERVAL_S = 0.1
 
 log = logging.getLogger("palm.client.progress")
 
@@ -57,7 +60,7 @@ class DirectJob:
             raise _refusal("must write the results of a map-reduce to files", "end the route there and pass into=")
         _raise_failed_key_later(context)
 
-    def run(self, run: DirectRun, context: SenderContext) -> None:
+    def run(self, run: DirectRun, context: SenderContext) -> bool:
         shared = context.shared
         workers = Workers(shared, self._route[0].server)
         workers.check_any_allowed()
@@ -69,13 +72,18 @@ class DirectJob:
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
             workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
+        run.has_workers_busy = True
         shared.spawn("sender", sender.run)
 
-        _finish_round(context, plan, workers, publisher)
+        rounds = _Rounds(run, shared, plan, workers, publisher, sender)
+        if not rounds.finish():
+            return False
         if shared.is_reducing:
             sender.add(plan.add_merges(len(workers)))
-            _finish_round(context, plan, workers, publisher)
+            if not rounds.finish():
+                return False
             _raise_failed_key_later(context)
+        return True
 
     def _share_hidden_directories(self) -> None:
         for files in map(FilesInternals, self._sinks):
@@ -84,21 +92,40 @@ class DirectJob:
                 share_like_parent(Location(files.url, {}, is_output=True).root + files.file_sink.scratch)
 
 
-def _finish_round(context: SenderContext, plan: Plan, workers: Workers, publisher: Publisher) -> None:
-    """Publish files as they are committed, and log the progress, until no split is left."""
-    shared = context.shared
-    progress = _ProgressLog(plan)
-    while True:
-        shared.wait(lambda: plan.unpublished or not plan.splits, REPORT_INTERVAL_S)
-        with shared.changed:
-            is_finished = not plan.splits
-        publisher.publish_committed()
-        workers.refresh()
-        if is_finished:
-            shared.flush()  # the sinks may delete their hidden directories next
-            return
-        workers.check_still_allowed()
-        progress.report()
+@dataclass(frozen=True, slots=True)
+class _Rounds:
+    """Watches over the splits while the sender runs them."""
+
+    run: DirectRun
+    shared: SharedState
+    plan: Plan
+    workers: Workers
+    publisher: Publisher
+    sender: SplitSender
+
+    def finish(self) -> bool:
+        """Publish files as they are committed, until no split is left. Returns False if the run is interrupted."""
+        shared = self.shared
+        plan = self.plan
+        progress = _ProgressLog(plan)
+        while not self.run.is_interrupted:
+            shared.wait(lambda: plan.unpublished or not plan.splits or self.run.is_interrupted, REPORT_INTERVAL_S)
+            with shared.changed:
+                is_finished = not plan.splits
+            self.publisher.publish_committed()
+            self.workers.refresh()
+            if is_finished:
+                shared.flush()  # the sinks may delete their hidden directories next
+                return True
+            self.workers.check_still_allowed()
+            progress.report()
+        self._collect_finished_rows()
+        return False
+
+    def _collect_finished_rows(self) -> None:
+        while self.sender.request_early_answers():
+            self.shared.wait(lambda: False, STOP_REQUEST_INTERVAL_S)
+        self.publisher.publish_committed()
 
 
 class _ProgressLog:

@@ -81,6 +81,8 @@ class SplitSender:
         """The worker that has the start of a queued split in its cache, by the split's key."""
         self._problems: dict[bytes, Counter[Peer]] = {}
         """How often each worker has failed at a split, by the split's key."""
+        self._segment: Segment | None = None
+        self._is_stopping = False
         self._split_options = _SplitOptions.of(options, workers)
 
     def add(self, keys: list[bytes]) -> None:
@@ -95,8 +97,22 @@ class SplitSender:
         if first is None:
             return
         route = (Stage(self._route[0].server, SPLIT),)
-        segment = Segment(self._shared, route, self._split_options, first, self._next_inputs, sends_records=False)
-        segment.run(self._on_endings)
+        self._segment = Segment(self._shared, route, self._split_options, first, self._next_inputs, sends_records=False)
+        self._segment.run(self._on_endings)
+
+    def request_early_answers(self) -> bool:
+        """Send no more splits, and ask for those in flight to end. Returns whether an answer can be expected.
+
+        Repeat this while waiting, because a request can be lost, or overtake its split.
+        """
+        with self._shared.changed:
+            self._is_stopping = True
+            sequences = list(self._in_flight)
+        if not sequences or not self._workers.are_all_current:  # release 0.7.0 fails on such a request
+            return False
+        if self._segment is not None:
+            self._segment.request_stop(sequences)
+        return self._workers.has_instances
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -127,7 +143,7 @@ class SplitSender:
         return None
 
     def _can_send(self) -> bool:
-        if self._next_key() is None:
+        if self._is_stopping or self._next_key() is None:
             return False
         if not self._in_flight:  # even without a worker, so that the job waits for one like any other
             return True

@@ -20,12 +20,14 @@ class Workers:
     Attributes:
         avoided: The workers that get no splits for now. The client's load balancer reads this very set.
         are_all_current: Whether no instance of release 0.7.0 may have a split.
+        has_instances: Whether the server has any instance, even one that is draining.
         must_be_current: Whether the job has an option that such an instance would get wrong.
     """
 
     def __init__(self, shared: SharedState, server: str) -> None:
         self.avoided: set[Peer] = set()
         self.are_all_current = False
+        self.has_instances = False
         self.must_be_current = False
         self._shared = shared
         self._server = server
@@ -60,6 +62,7 @@ class Workers:
         with self._shared.changed:
             self._instances = {instance.peer: instance for instance in instances}
             self.are_all_current = not outdated
+            self.has_instances = bool(links)
             for peer, failed_at in list(self._failed_at.items()):
                 if now - failed_at >= AVOID_S:
                     del self._failed_at[peer]

@@ -28,19 +28,18 @@ from palm.direct.worker.rest import Rest
 from palm.direct.worker.row_messages import RowMessages
 from palm.direct.worker.shuffle import Shuffle
 from palm.direct.worker.sink_files import SinkFiles
-from palm.direct.worker.turn import Turn
+from palm.direct.worker.turn import SplitMessage, Turn
 from palm.direct.worker.worker import Worker
 from palm.errors import PACKAGE, ConnectorError, Forbidden
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
-from palm.runtime.user_code.queues.invocation import Invocation
 from palm.wire.failure import encode_failure
 
 
 class Attempt:
     """An attempt at the split that has arrived in `message`. It keeps `step` up to date for the text of an error."""
 
-    def __init__(self, worker: Worker, message: Invocation, request: SplitRequest, step: Step) -> None:
+    def __init__(self, worker: Worker, message: SplitMessage, request: SplitRequest, step: Step) -> None:
         self._worker = worker
         self._instance = worker.instance
         self._message = message

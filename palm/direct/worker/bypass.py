@@ -57,33 +57,47 @@ class Bypass:
         invoke = self._messages.create(rows, 0, rows.records)
         return _BlockInvocation(invoke, self.instance.invoker.outcomes, self.turn.message)
 
-    def run_in_slices(self, rows: Rows, run_slice: Callable[[list[Any]], None]) -> list[Outcome]:
+    def run_in_slices(
+        self, rows: Rows, run_slice: Callable[[list[Any]], None], *, may_give_up: bool = False
+    ) -> list[Outcome]:
         """Run a block until it or the turn ends. `run_slice` appends outcomes like those of `Runner` to a list, until
-        `is_slice_over`.
+        `is_slice_over`. With `may_give_up`, it may still be in a slow row when this returns.
         """
-        outcomes: list[Any] = []
-        began = self._host.now()
+        outcomes: list[Outcome] = []
         while True:
-            self.on_main_thread(partial(run_slice, outcomes))
-            self.turn.has_progress = True
+            returned: list[Any] = []
+            began = self._host.now()
+            self._run(partial(run_slice, returned), may_give_up=may_give_up)
+            outcomes += self._record_slice(returned.copy(), self._host.now() - began)
             if len(outcomes) == len(rows.lines) or self.turn.must_end(rows):
-                break
+                return outcomes + [None] * (len(rows.lines) - len(outcomes))
+
+    def _record_slice(self, returned: list[Any], took_ns: int) -> list[Outcome]:
+        """Count the rows of a slice, and convert their outcomes."""
+        if not returned:
+            return []
+        self.turn.note_progress()
         failures = []
-        if not classes_of(outcomes) <= SUCCESS_CLASSES:
-            failures = [outcome for outcome in outcomes if type(outcome) is Failure]
-            outcomes = list(map(outcome_of_call, outcomes))
-        self._uncounted.append(_Counts(len(outcomes), failures, self._host.now() - began))
-        return outcomes + [None] * (len(rows.lines) - len(outcomes))
+        if not classes_of(returned) <= SUCCESS_CLASSES:
+            failures = [outcome for outcome in returned if type(outcome) is Failure]
+            returned = list(map(outcome_of_call, returned))
+        self._uncounted.append(_Counts(len(returned), failures, took_ns))
+        return returned
 
     def on_main_thread(self, work: Callable[[], Value]) -> Value:
         """Call `work` on the thread of the server's plain functions, in turn with them, and wait for it."""
+        return self._run(work, may_give_up=False)  # type: ignore[no-any-return]  # from `work`
+
+    def _run(self, work: Callable[[], Any], *, may_give_up: bool) -> Any:
         call = _Call(work)
         self._host.submit(partial(self._start, call))
         while not call.has_ended:
+            if may_give_up and self.turn.is_out_of_patience:
+                return None
             self._signal.wait(POLL_S)
         if call.error is not None:
             raise call.error
-        return call.value  # type: ignore[no-any-return]  # from `work`
+        return call.value
 
     def close(self) -> None:
         self._host.submit(self._count)

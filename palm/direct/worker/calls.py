@@ -69,6 +69,7 @@ class Calls:
         self._turn = turn
         self._messages = messages
         self._signal = signal
+        self._is_closed = False
         self._enough_rows = [_enough_rows_for(instance, function) for function in functions]
         self.block_size = BlockSize(max(self._enough_rows), instance.host.now)
         self._running: dict[int, _Running] = {}
@@ -85,11 +86,14 @@ class Calls:
         return ended
 
     def close(self) -> None:
-        """Cancel the messages that are left, and wait for those that have started."""
+        """Cancel the messages that are left, and wait for those that have started unless the answer is urgent."""
         self._host.submit(partial(self._instance.scheduler.abandon, Abandon(self._messages.job)))
-        while any(running.unfinished for running in self._running.values()):
+        while self._has_unfinished() and not self._turn.is_out_of_patience:
             self._signal.wait(POLL_S)
         self._host.submit(self._forget)
+
+    def _has_unfinished(self) -> bool:
+        return any(running.unfinished for running in self._running.values())
 
     def _run_first_stage(self, blocks: Iterable[Rows], shortcut: Shortcut | None) -> Iterator[Block]:
         queue = deque[_Running]()
@@ -120,7 +124,7 @@ class Calls:
     def _collect(self, stage: int, queue: deque[_Running], *, is_last: bool) -> Iterator[Block]:
         """Yield the blocks that have finished, and wait until the function needs more rows."""
         while queue:
-            if not queue[0].unfinished:
+            if not queue[0].unfinished or self._turn.is_out_of_patience:
                 yield self._finish(queue.popleft())
                 continue
             if not is_last and self._needs_more_rows(stage, queue):
@@ -164,12 +168,14 @@ class Calls:
         """Give each row the outcome of its messages."""
         if running.invoke is None:
             return running.block
-        del self._running[running.invoke.invoke_id]
+        if not running.unfinished:
+            del self._running[running.invoke.invoke_id]
         rows, outcomes = running.block
+        ended = running.outcomes.copy()  # messages that were given up may still finish
         if running.origins is None:
-            return Block(rows, running.outcomes)
+            return Block(rows, ended)
         parts_by_row: dict[int, list[Outcome]] = {}
-        for origin, outcome in zip(running.origins, running.outcomes, strict=True):
+        for origin, outcome in zip(running.origins, ended, strict=True):
             if origin.part is None:
                 outcomes[origin.row_index] = outcome
             else:
@@ -186,7 +192,9 @@ class Calls:
         self._instance.scheduler.submit(invoke)
 
     def _forget(self) -> None:
-        self._instance.scheduler.local_jobs.pop(self._messages.job, None)
+        self._is_closed = True
+        if not self._has_unfinished():
+            self._instance.scheduler.local_jobs.pop(self._messages.job, None)
 
     def _on_finished(self, event: Finished) -> None:
         running = self._running[event.invoke_id]
@@ -200,10 +208,12 @@ class Calls:
         first_sequence = running.invoke.batch.sequences[0]
         for sequence, outcome in zip(event.sequences, outcomes, strict=True):
             running.outcomes[sequence - first_sequence] = outcome
-        self._turn.has_progress = True
+        self._turn.note_progress()
         running.unfinished -= len(event.sequences)
         if running.unfinished < max(self._enough_rows):
             self._signal.set()
+        if self._is_closed:
+            self._forget()
 
 
 def _enough_rows_for(instance: ServerInstance, function: str) -> int:

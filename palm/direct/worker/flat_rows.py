@@ -145,7 +145,11 @@ class FlatRunner:
         invocation = self._bypass.invocation_for(rows)
         work = Work(invocation.effect.batch, None, self._now, invocation=invocation)
         start_calls = partial(self._runner.run_each, invocation, work, iter(range(len(rows.lines))), list(payloads))
-        return self._bypass.run_in_slices(rows, partial(self._run_slice, start_calls, rows.result_cells))
+        run_slice = partial(self._run_slice, start_calls, rows.result_cells)
+        outcomes = self._bypass.run_in_slices(rows, run_slice, may_give_up=True)
+        if self._bypass.turn.is_out_of_patience:  # a row that was given up may still add its cells
+            rows.result_cells = rows.result_cells[: outcomes.count(FLAT) * len(self.result_fields)]
+        return outcomes
 
     def _run_slice(self, start_calls: Callable[[], Iterator[Any]], cells: list[Any], outcomes: list[Any]) -> None:
         bypass = self._bypass

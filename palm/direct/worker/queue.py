@@ -15,6 +15,7 @@ from palm.direct.messages import Answer, SplitRequest, decode_request
 from palm.direct.worker.attempt import Attempt
 from palm.direct.worker.problems import Step, is_storage_error, problem_of
 from palm.direct.worker.storage import drop_connections
+from palm.direct.worker.turn import SplitMessage
 from palm.direct.worker.worker import Worker
 from palm.errors import JobCancelled
 from palm.ports.host import Timer
@@ -37,12 +38,12 @@ class SplitQueue:
         self._keep_cache()
         for sequence, payload in zip(effect.batch.sequences, effect.batch.payloads, strict=True):
             batch = replace(effect.batch, sequences=[sequence], payloads=[payload])
-            message = Invocation(replace(effect, batch=batch), context.outcomes)
+            message = SplitMessage(replace(effect, batch=batch), context.outcomes)
             context.reporter.add(SPLIT, message)
             context.executor.execute_in_threads(self._run, [message], partial(self._report, message))
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Do nothing, because a split starts at once, and notices by itself that it has been cancelled."""
+        """Do nothing, because a split starts at once, and notices that it has been cancelled or stopped."""
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
         """Do nothing, as for `withdraw`."""
@@ -59,7 +60,7 @@ class SplitQueue:
             self._cache_timer.cancel()
             self._cache_timer = None
 
-    def _run(self, message: Invocation) -> bytes | Status:
+    def _run(self, message: SplitMessage) -> bytes | Status:
         step = Step("a split is invalid")
         request = None
         try:

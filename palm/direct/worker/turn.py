@@ -2,14 +2,36 @@
 
 from __future__ import annotations
 
+from typing import Collection
+
+from palm.core.effect import Invoke
 from palm.direct.messages import SplitRequest
 from palm.direct.worker.ranges import Rows
 from palm.errors import JobCancelled
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.results.outcomes import Outcomes
 
 POLL_S = 0.25
 """How often a waiting split checks whether it must end."""
+
+
+STOP_PATIENCE_NS = 2_000_000_000
+"""How long a split that was asked to stop waits for its running rows. The client does not wait much longer."""
+
+
+class SplitMessage(Invocation):
+    """The message that has brought a split. A request to stop it asks for an early answer, and discards nothing."""
+
+    __slots__ = ("stop_requested_at",)
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
+        super().__init__(effect, outcomes)
+        self.stop_requested_at: int | None = None
+
+    def mark_requested(self, indices: Collection[int]) -> None:
+        if self.stop_requested_at is None:
+            self.stop_requested_at = self._outcomes.now()
 
 
 class Turn:
@@ -17,13 +39,12 @@ class Turn:
 
     Attributes:
         message: The split's own message.
-        has_progress: Whether a row has ended.
         is_full: Set this to end the turn, because the answer is large.
     """
 
-    def __init__(self, instance: ServerInstance, message: Invocation, request: SplitRequest) -> None:
+    def __init__(self, instance: ServerInstance, message: SplitMessage, request: SplitRequest) -> None:
         self.message = message
-        self.has_progress = False
+        self._has_progress = False
         self.is_full = False
         self._instance = instance
         self._functions = request.functions
@@ -32,12 +53,24 @@ class Turn:
     @property
     def is_late(self) -> bool:
         # Without progress, a split that waits behind other messages would never run.
-        return self.has_progress and self._instance.host.now() >= self._ends_at
+        return self._has_progress and self._instance.host.now() >= self._ends_at
+
+    @property
+    def is_out_of_patience(self) -> bool:
+        """Whether to answer now, and leave the rows that are still running to the next attempt."""
+        requested_at = self.message.stop_requested_at
+        return requested_at is not None and self._instance.host.now() >= requested_at + STOP_PATIENCE_NS
+
+    def note_progress(self) -> None:
+        """Record that a row has ended. Any thread may call this."""
+        self._has_progress = True
 
     def must_end(self, rows: Rows) -> bool:
         """Whether to start no more of these rows. Raises JobCancelled if the client no longer needs the split."""
         self.check_cancelled()
-        if rows.is_placeholder or self.is_late and not rows.runs_to_end:
+        if rows.is_placeholder or self.message.stop_requested_at is not None:
+            return True
+        if self.is_late and not rows.runs_to_end:
             return True
         return self.is_full or not all(map(self._instance.can_run, self._functions))
 
