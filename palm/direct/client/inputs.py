@@ -7,9 +7,9 @@ from typing import Collection
 
 from msgspec.structs import replace
 
-from palm.connectors.files.locations import FileInfo, Location, error_text
+from palm.connectors.files.locations import FileInfo, Location, error_text, split_compression
 from palm.connectors.files.partitions import Partitions
-from palm.direct.splits import FileRange, has_version, version_of
+from palm.direct.splits import FileRange, Split, has_version, version_of
 from palm.errors import ConnectorError, JobChanged
 
 
@@ -36,6 +36,12 @@ class InputFiles:
             raise self._no_match()
         self.total_bytes = sum(file.size_bytes for file in self.files)
         self.text_columns = Partitions([file.file for file in self.files]).text_columns
+
+    def runs_to_end(self, split: Split) -> bool:
+        """Whether a worker may keep a split beyond its time, because the rest would be slow to continue."""
+        if split.partitions or self._location.is_http:
+            return True
+        return any(split_compression(file_range.file)[1] for file_range in split.ranges)
 
     def list_files(self) -> dict[bytes, FileInfo]:
         try:

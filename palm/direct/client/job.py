@@ -72,6 +72,7 @@ class DirectJob:
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
             workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
+        is_first_run = not plan.rows
         run.has_workers_busy = True
         shared.spawn("sender", sender.run)
 
@@ -83,6 +84,11 @@ class DirectJob:
             if not rounds.finish():
                 return False
             _raise_failed_key_later(context)
+        if self._sinks and is_first_run and plan.rows and not plan.has_written and shared.late_error is None:
+            shared.warn(
+                f"none of its {plan.rows} messages had a result, so no rows were written, and an output file may now "
+                "be empty. Check run.failures(), and the function's return value"
+            )
         return True
 
     def _share_hidden_directories(self) -> None:

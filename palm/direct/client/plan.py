@@ -53,6 +53,7 @@ class Plan:
         splits: The splits that are left, by key.
         left_bytes: Their total size.
         unpublished: The files that have not been published, by the key of the split that has written them.
+        has_written: Whether this run has committed a file.
         is_merging: Whether the second round of a map-reduce has begun.
         rows: The number of rows that have ended, which is also the sequence number for the next failure.
     """
@@ -68,6 +69,7 @@ class Plan:
         self.splits = _in_input_order(_decode(stored, _SPLIT, Split))
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
         self.unpublished: dict[bytes, list[WrittenFile]] = _decode(stored, _UNPUBLISHED, list[WrittenFile])
+        self.has_written = False
         self.is_merging = any(record.kind == _MERGING for record in stored)
         self._tables: list[WrittenTable] = list(_decode(stored, _TABLE, WrittenTable).values())
         self.inputs = InputFiles(location, _decode(stored, _FILES, list[FileRange]).get(b"", []))
@@ -135,6 +137,7 @@ class Plan:
             self.rows += ended.delivered + len(ended.failed_rows)
             self._tables += answer.tables
             if answer.files:
+                self.has_written = True
                 self.unpublished[key] = answer.files
                 records.append(_Record(_UNPUBLISHED, key, pack(answer.files)))
             self._remove_split(key, records)

@@ -9,6 +9,7 @@ import time
 from collections import Counter, deque
 from dataclasses import dataclass, fields
 from itertools import count
+from math import inf
 from typing import Any, NamedTuple, Sequence
 
 import msgspec
@@ -16,8 +17,9 @@ from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.csv_rows import Survey
+from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
-from palm.core.message import Peer
+from palm.core.message import Peer, Status
 from palm.core.route import Route, Stage
 from palm.core.text.names import SPLIT
 from palm.direct.client import sizing
@@ -83,7 +85,7 @@ class SplitSender:
         """How often each worker has failed at a split, by the split's key."""
         self._segment: Segment | None = None
         self._is_stopping = False
-        self._split_options = _SplitOptions.of(options, workers)
+        self._split_options = _SplitOptions.of(options, workers, RowSummary(context.route))
 
     def add(self, keys: list[bytes]) -> None:
         """Queue splits of the plan, ahead of all others."""
@@ -130,6 +132,7 @@ class SplitSender:
             request = self._request_for(split, survey)
             sequence = next(self._sequences)
             self._in_flight[sequence] = _Sent(key, split, survey, time.monotonic())
+            self._update_patience()
             if key in self._downloaded_by:
                 self._split_options.preferred[sequence] = self._downloaded_by.pop(key)
         payload = encode_request(request, needs_current_worker=self._workers.must_be_current)
@@ -185,6 +188,13 @@ class SplitSender:
         """Whether the workers keep what they have downloaded. Each then cuts off one piece, and runs that itself."""
         return self._plan.inputs.is_in_bucket and self._workers.are_all_current
 
+    def _update_patience(self) -> None:
+        """Tell monitoring when the job counts as stalled. Some splits rightly take any length of time."""
+        is_unbounded = any(
+            sent.survey or self._plan.inputs.runs_to_end(sent.split) for sent in self._in_flight.values()
+        )
+        self._split_options.rows.patience_s = inf if is_unbounded else 3 * sizing.RUN_S
+
     def _estimate_read_bytes(self) -> float:
         """Return how much of the splits in flight the workers have probably done."""
         now = time.monotonic()
@@ -205,6 +215,7 @@ class SplitSender:
                 self._split_options.preferred.pop(sequence, None)
                 if sent.survey is not None:
                     self._surveys.end(sent.split)
+                self._update_patience()
                 self.add(next_keys)
 
     def _on_ending(self, key: bytes, split: Split, ending: Ending) -> list[bytes]:
@@ -229,6 +240,8 @@ class SplitSender:
             self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
         self._shared.types.add_dumped(answer.types)
         keys = self._plan.commit_answer(key, rest, answer)
+        if not split.partitions:
+            _count_rows(self._split_options.rows, answer)
         with self._shared.changed:
             self._problems.pop(key, None)
             self._surveys.add_answer(split, answer)
@@ -275,18 +288,31 @@ class SplitSender:
         self._shared.warn(f"the worker {peer} gets no splits for now: {problem.text}")
 
 
+def _count_rows(rows: RowSummary, answer: Answer) -> None:
+    rows.succeeded += answer.delivered
+    for row in answer.failures:
+        status = Status.FAILED if row.failed is None else row.failed.status
+        if status == Status.EXPIRED:
+            rows.expired += 1
+        elif status == Status.DEAD_LETTERED:
+            rows.dead_lettered += 1
+        else:
+            rows.failed += 1
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _SplitOptions(SendOptions):
     """The options of the ordinary job whose messages are the splits."""
 
     workers: Workers
     preferred: dict[int, Peer]
+    rows: RowSummary
 
     @classmethod
-    def of(cls, options: SendOptions, workers: Workers) -> _SplitOptions:
+    def of(cls, options: SendOptions, workers: Workers, rows: RowSummary) -> _SplitOptions:
         values: dict[str, Any] = {field.name: getattr(options, field.name) for field in fields(options)}
         values["deadline"] = None  # it applies to each row
-        return cls(workers=workers, preferred={}, **values)
+        return cls(workers=workers, preferred={}, rows=rows, **values)
 
     def create_runner(
         self, core: ClientCore, payloads: Any, route: Route, metadata: MessageMetadata | None = None
@@ -294,5 +320,6 @@ class _SplitOptions(SendOptions):
         runner = SendOptions.create_runner(self, core, payloads, route, metadata)
         runner.spec.avoided = self.workers.avoided
         runner.spec.preferred = self.preferred
+        runner.spec.rows = self.rows
         runner.encoder.max_bytes = PAYLOAD_CEILING_BYTES
         return runner

@@ -56,6 +56,7 @@ class Attempt:
         self._check_functions()
         if not all(map(self._instance.can_run, self._request.functions)):
             return None
+        self._instance.note_split_progress(self._request.functions[0])
         source = SplitInput(self._worker, self._request, self._types, self._step, self._answer)
         sinks = self._open_sinks()
 

@@ -64,6 +64,7 @@ class Turn:
     def note_progress(self) -> None:
         """Record that a row has ended. Any thread may call this."""
         self._has_progress = True
+        self._instance.note_split_progress(self._functions[0])
 
     def must_end(self, rows: Rows) -> bool:
         """Whether to start no more of these rows. Raises JobCancelled if the client no longer needs the split."""

@@ -19,7 +19,7 @@ from palm.core.message import Peer
 from palm.errors import JobCancelled, PalmError, RegistryError
 from palm.ports.host import Host, Task, Timer
 from palm.runtime.client.route_text import route_text
-from palm.runtime.client.tally import Tally
+from palm.runtime.client.tally import Tally, shown_route
 from palm.runtime.registry.registration import Registration
 from palm.wire.client_record import NOT_WAITING, ClientRecord, JobRecord, encode_client
 from palm.wire.monitoring import ClientReport, encode_monitoring
@@ -150,7 +150,7 @@ class Reporter:
 
     def cancel_job(self, number: int) -> None:
         if (job := self._node.jobs.get(number)) is not None and not job.ended:
-            text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(job.full_route)}"
+            text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(shown_route(job))}"
             logging.getLogger("palm.client").warning(text)  # the errors of single messages do not say who cancelled
             self._abort(number, JobCancelled(text))
             self.report()
@@ -268,6 +268,9 @@ class Reporter:
         """
         # For the node, a message that is returned for a retry also counts as progress.
         since = min(self._node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
+        rows = self._node.jobs[number].spec.rows
+        if rows is not None and now - since < rows.patience_s * SECOND_NS and not self._tally.backlog_of(number):
+            return 0  # the workers have the splits, and their answers are not due yet
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
 
     def _is_listed(self, number: int, job: JobState, now: int) -> bool:
@@ -283,18 +286,21 @@ class Reporter:
     def _job_record(self, number: int, job: JobState, now: int) -> JobRecord:
         still_s = self._stalled_s(number, now)
         waits = self._describe(number) if still_s else NOT_WAITING
-        record = JobRecord(number, route_text(job.full_route), still_s, waits, backlog=self._tally.backlog_of(number))
+        record = JobRecord(number, route_text(shown_route(job)), still_s, waits, backlog=self._tally.backlog_of(number))
         if job.endless:
             return record._replace(
                 ran_s=still_s, sent=self._unanswered_calls(number, job), source_ended=True, is_calls=True
             )
         counts, ended = self._tally.counts_of(number), job.sent - len(job.open_messages)
+        sent = job.sent
+        if job.spec.rows is not None:  # the client learns of a row only when it has ended
+            sent = ended = counts.succeeded + counts.failed + counts.expired + counts.dead_lettered
         return record._replace(
             ran_s=(now - job.opened_at) // SECOND_NS,
             ended=ended,
-            sent=job.sent,
+            sent=sent,
             source_ended=job.source_ended,
-            total=job.sent if job.source_ended else self._tally.totals.get(number),
+            total=sent if job.source_ended else self._tally.totals.get(number),
             failed=counts.failed + counts.expired + counts.dead_lettered,
             rate_per_s=self._measure_rate(number, ended, now),
             needs_servers=not job.ready

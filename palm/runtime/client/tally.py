@@ -24,6 +24,11 @@ def length_of(source: object) -> int | None:
         return None
 
 
+def shown_route(job: JobState) -> Route:
+    """Return the route under which monitoring shows a job."""
+    return job.full_route if job.spec.rows is None else job.spec.rows.route
+
+
 class Tally:
     """The message counts of one client. `jobs` is the client's table of open jobs, and `ledger_of` returns one job's
     counts.
@@ -55,7 +60,7 @@ class Tally:
         self.totals.pop(number, None)
         self.queues.pop(number, None)
         if (job := self._jobs.get(number)) is not None and not job.spec.is_hidden:
-            self.add(job.full_route, self.counts_of(number))
+            self.add(shown_route(job), self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
         """Add message outcomes to a route's totals.
@@ -69,7 +74,7 @@ class Tally:
     def by_route(self) -> dict[str, RouteCounts]:
         """Return the message counts of each route since the client started. The counts never decrease."""
         labels = {
-            number: self._label(job.full_route)
+            number: self._label(shown_route(job))
             for number, job in self._jobs.items()
             if job.parent is None and not job.spec.is_hidden
         }
@@ -86,6 +91,14 @@ class Tally:
         """
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"
+        if (rows := job.spec.rows) is not None:
+            return RouteCounts(
+                succeeded=rows.succeeded,
+                failed=rows.failed,
+                expired=rows.expired,
+                dead_lettered=rows.dead_lettered,
+                redelivered=job.counts.retries,
+            )
         return RouteCounts(
             succeeded=ledger.delivered + job.usage.unconsumed_ok,
             failed=ledger.failed - ledger.cancelled,
