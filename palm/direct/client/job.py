@@ -66,7 +66,7 @@ class DirectJob:
         workers.check_any_allowed()
         self._source.open(run.job)
         source = FilesInternals(self._source)
-        plan = Plan(context, source.locate_input(), len(workers))
+        plan = Plan(context, source, len(workers))
         self._share_hidden_directories()
         publisher = Publisher(shared, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
@@ -85,9 +85,11 @@ class DirectJob:
                 return False
             _raise_failed_key_later(context)
         if self._sinks and is_first_run and plan.rows and not plan.has_written and shared.late_error is None:
-            shared.warn(
-                f"none of its {plan.rows} messages had a result, so no rows were written, and an output file may now "
-                "be empty. Check run.failures(), and the function's return value"
+            logging.getLogger("palm.client").warning(
+                "job %r: none of its %d messages had a result, so no rows were written, and an output file may now be "
+                "empty. Check run.failures(), and the function's return value",
+                shared.name,
+                plan.rows,
             )
         return True
 

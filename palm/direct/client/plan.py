@@ -4,25 +4,29 @@ yet published, and the tables of a map-reduce.
 
 from __future__ import annotations
 
+import logging
 import os
+from collections import Counter
 from functools import partial
 from math import ceil
-from typing import Any, NamedTuple, Sequence
+from typing import Any, Callable, NamedTuple, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
-from palm.connectors.files.locations import Location
+from palm.connectors.files.connector import FilesInternals
+from palm.connectors.files.finished_files import FinishedFiles
 from palm.core.reduction.tables import PARTITIONS
+from palm.core.text.printable import encodable
 from palm.direct.client import sizing
 from palm.direct.client.failures import EndedRows
-from palm.direct.client.inputs import InputFiles
-from palm.direct.messages import Answer
+from palm.direct.client.inputs import InputChange, InputFiles
+from palm.direct.messages import Answer, FailedRow
 from palm.direct.splits import FileRange, Slice, Split, WrittenFile, WrittenTable
 from palm.named_jobs.job_types import DIRECT_STAGE
 from palm.named_jobs.jobs import DIRECT_REDUCES, DIRECT_SHARE
 from palm.named_jobs.progress import Progress
-from palm.named_jobs.records import pack
+from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
@@ -34,6 +38,9 @@ _FILES, _SPLIT, _UNPUBLISHED, _TABLE, _MERGING = range(2, 7)
 """The kinds of record, after `DIRECT_SHARE` and `DIRECT_REDUCES`. They take the place of a window's end."""
 
 
+_Write = Callable[[Transaction], None]
+
+
 class _Record(NamedTuple):
     """A row of the job's state. Saving one without a value deletes it."""
 
@@ -43,8 +50,8 @@ class _Record(NamedTuple):
 
 
 class Plan:
-    """Loads the job's state, and adds splits for the files that it does not have yet. Raises JobChanged if one of its
-    files has changed.
+    """Loads the job's state, and adds splits for the files that it does not have yet. Raises JobChanged if a file
+    has changed that the job has begun to read.
 
     The attributes are ahead of the journal until the next commit. They change only under `SharedState.changed`.
 
@@ -58,9 +65,11 @@ class Plan:
         rows: The number of rows that have ended, which is also the sequence number for the next failure.
     """
 
-    def __init__(self, context: SenderContext, location: Location, workers: int) -> None:
+    def __init__(self, context: SenderContext, source: FilesInternals, workers: int) -> None:
         self._context = context
         self._shared = context.shared
+        self._workers = workers
+        location, listing = source.list_input()
         self.rows, stored = context.read(self._load)
         if stored and not self.rows:  # nothing has been done, so the files may change
             self._shared.record(Progress(write=self._delete_records))
@@ -72,52 +81,86 @@ class Plan:
         self.has_written = False
         self.is_merging = any(record.kind == _MERGING for record in stored)
         self._tables: list[WrittenTable] = list(_decode(stored, _TABLE, WrittenTable).values())
-        self.inputs = InputFiles(location, _decode(stored, _FILES, list[FileRange]).get(b"", []))
-        self._add_new_files(workers)
+        self._range_counts = Counter[bytes]()
+        """The number of pending ranges of each file, by its name."""
+        for split in self.splits.values():
+            self._range_counts.update(file_range.name for file_range in split.ranges)
+
+        finished = None
+        if source.is_incremental:
+            finished = FinishedFiles(context.id)
+            context.read(finished.load)
+        self.inputs = InputFiles(location, _decode(stored, _FILES, list[FileRange]).get(b"", []), finished)
+        # Once the tables of a map-reduce are being merged, no row can join them.
+        change = self.inputs.begin_run(listing, self._pending_ranges(), accepts_new_files=not self.is_merging)
+        self._apply(change)
 
     @property
     def share_done(self) -> float:
+        if not self.inputs.total_bytes:  # an incremental job has found no new file
+            return 1.0
         return max(0.0, 1 - self.left_bytes / self.inputs.total_bytes)
 
     # -- the input ----------------------------------------------------------------------------------------------------
 
-    def _add_new_files(self, workers: int) -> None:
-        new_files = self.check_files()
-        if self.is_merging:  # their rows could not join the tables any more
-            new_files = []
-        self.inputs.add(new_files)
-        if not new_files:
-            return
+    def follow_changed_files(self, key: bytes) -> list[bytes] | None:
+        """Look for changes to a split's files, and replace the splits that have those. Returns the keys of the new
+        splits, or None if nothing has changed. Raises JobChanged if the job cannot continue.
+        """
+        listing = self.inputs.list_again()
+        with self._shared.changed:
+            pending = self._pending_ranges()
+            ranges = {file_range.name: pending[file_range.name] for file_range in self.splits[key].ranges}
+            change = self.inputs.compare_during_run(listing, ranges)
+            return self._apply(change) if change.dropped else None
+
+    def forget_unread(self, key: bytes) -> None:
+        """Drop the files of a split that have not been begun, so that a user can repair them before the next run."""
+        unread = {file_range.name for file_range in self.splits[key].ranges if file_range.is_whole_file}
+        if unread:
+            self.inputs.forget(unread)
+            self._apply(InputChange(dropped=unread))
+
+    def _pending_ranges(self) -> dict[bytes, list[FileRange]]:
+        pending: dict[bytes, list[FileRange]] = {}
+        for split in self.splits.values():
+            for file_range in split.ranges:
+                pending.setdefault(file_range.name, []).append(file_range)
+        return pending
+
+    def _apply(self, change: InputChange) -> list[bytes]:
+        for warning in change.warnings:
+            logging.getLogger("palm.client").warning("%s", warning)
+        if not (change.dropped or change.added or change.failures or change.records):
+            return []
         records = [
             _Record(_FILES, b"", pack(self.inputs.files)),
             _Record(DIRECT_REDUCES, b"", b"1" if self._shared.is_reducing else None),
         ]
         with self._shared.changed:
-            self._add_splits(sizing.first_splits(new_files, workers), records)
-            self._save(records)
+            splits = self._drop_ranges(change.dropped, records)
+            splits += sizing.first_splits(change.added, max(1, self._workers))
+            keys = self._add_splits(splits, records)
+            ended = self._end_rows(Answer(failures=self._failures_of(change)))
+            self._save(records, ended.write, partial(self.inputs.write_change, change))
+        return keys
 
-    def check_files(self) -> list[FileRange]:
-        """Raise JobChanged if a file has changed, or is gone before it has been read. Returns the new files."""
-        listed = self.inputs.list_files()
-        unfinished: set[bytes] = set()
-        with self._shared.changed:
-            for split in self.splits.values():
-                unfinished.update(file_range.name for file_range in split.ranges)
-        return self.inputs.compare(listed, unfinished)
+    def _drop_ranges(self, names: set[bytes], records: list[_Record]) -> list[Split]:
+        """Remove the splits that have these files, and return new ones for their other ranges."""
+        splits: list[Split] = []
+        for key, split in list(self.splits.items()):
+            kept = [file_range for file_range in split.ranges if file_range.name not in names]
+            if len(kept) < len(split.ranges):
+                self._remove_split(key, records)
+                splits += sizing.grouped(replace(split, ranges=kept), split.size_bytes)
+        return splits
 
-    def forget_unread(self, key: bytes) -> None:
-        """Drop the files of a split that have not been begun, so that a user can repair them before the next run."""
-        split = self.splits[key]
-        unread = {file_range.name for file_range in split.ranges if file_range.is_whole_file}
-        if not unread:
-            return
-        begun = [file_range for file_range in split.ranges if not file_range.is_whole_file]
-        records = [_Record(_FILES, b"", pack(self.inputs.without_versions(unread)))]
-        with self._shared.changed:
-            self._remove_split(key, records)
-            if begun:
-                self._add_splits([replace(split, ranges=begun)], records)
-            self._save(records)
+    def _failures_of(self, change: InputChange) -> list[FailedRow]:
+        failures = []
+        for sequence, (name, reason) in enumerate(change.failures, self.rows):
+            id = f"{self._shared.prefix}{sequence}"
+            failures.append(FailedRow(id, encodable(name), None, b"", unreadable=escape_for_storage(reason)))
+        return failures
 
     # -- splits. Each method queues its change for the next commit, and returns the keys of the new splits. ------------
 
@@ -133,8 +176,8 @@ class Plan:
         """Replace a split with its rest, and store what it has done, in one transaction."""
         records = [_Record(_TABLE, table.id.encode(), pack(table)) for table in answer.tables]
         with self._shared.changed:
-            ended = self._ended_rows(self.splits[key], answer)
-            self.rows += ended.delivered + len(ended.failed_rows)
+            split = self.splits[key]
+            ended = self._end_rows(answer, has_keys=bool(split.partitions))
             self._tables += answer.tables
             if answer.files:
                 self.has_written = True
@@ -142,7 +185,9 @@ class Plan:
                 records.append(_Record(_UNPUBLISHED, key, pack(answer.files)))
             self._remove_split(key, records)
             keys = self._add_splits(rest, records)
-            self._save(records, ended)
+            finished = [file_range.name for file_range in split.ranges if not self._range_counts[file_range.name]]
+            rows = ended.delivered + len(ended.failed_rows)
+            self._save(records, ended.write, partial(self.inputs.write_progress, self.inputs.infos_of(finished), rows))
         return keys
 
     def forget_published(self, keys: Sequence[bytes]) -> None:
@@ -151,15 +196,17 @@ class Plan:
                 del self.unpublished[key]
             self._save([_Record(_UNPUBLISHED, key, None) for key in keys])
 
-    def _ended_rows(self, split: Split, answer: Answer) -> EndedRows:
-        return EndedRows(
+    def _end_rows(self, answer: Answer, *, has_keys: bool = False) -> EndedRows:
+        ended = EndedRows(
             job=self._context.id,
             route=self._context.route,
             first_sequence=self.rows,
-            delivered=0 if split.partitions else answer.delivered,  # the ledger counts rows, and not keys
+            delivered=0 if has_keys else answer.delivered,  # the ledger counts rows, and not keys
             failed_rows=[row for row in answer.failures if row.file is not None],
             failed_keys=[row for row in answer.failures if row.file is None],
         )
+        self.rows += ended.delivered + len(ended.failed_rows)
+        return ended
 
     def _add_splits(self, splits: Sequence[Split], records: list[_Record]) -> list[bytes]:
         keys = []
@@ -167,12 +214,15 @@ class Plan:
             key = os.urandom(8)
             self.splits[key] = split
             self.left_bytes += split.size_bytes
+            self._range_counts.update(file_range.name for file_range in split.ranges)
             records.append(_Record(_SPLIT, key, pack(split)))
             keys.append(key)
         return keys
 
     def _remove_split(self, key: bytes, records: list[_Record]) -> None:
-        self.left_bytes -= self.splits.pop(key).size_bytes
+        split = self.splits.pop(key)
+        self.left_bytes -= split.size_bytes
+        self._range_counts.subtract(file_range.name for file_range in split.ranges)
         records.append(_Record(_SPLIT, key, None))
 
     # -- the second round of a map-reduce -----------------------------------------------------------------------------
@@ -214,16 +264,16 @@ class Plan:
     def _delete_records(self, tx: Transaction) -> None:
         tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [self._context.id, DIRECT_STAGE])
 
-    def _save(self, records: list[_Record], ended: EndedRows | None = None) -> None:
+    def _save(self, records: list[_Record], *writes: _Write) -> None:
         """Queue a write for the next commit. The caller holds the lock, so writes have the order of the changes."""
         records.append(_Record(DIRECT_SHARE, b"", b"%.4f" % self.share_done))
-        self._shared.record(Progress(write=partial(self._write, records, ended)))
+        self._shared.record(Progress(write=partial(self._write, records, writes)))
         self._shared.changed.notify_all()
 
-    def _write(self, records: list[_Record], ended: EndedRows | None, tx: Transaction) -> None:
+    def _write(self, records: list[_Record], writes: Sequence[_Write], tx: Transaction) -> None:
         StateTable(self._context.id, DIRECT_STAGE).save(tx, records)
-        if ended is not None:
-            ended.write(tx)
+        for write in writes:
+            write(tx)
 
 
 def _decode(stored: list[_Record], kind: int, cls: Any) -> dict[bytes, Any]:

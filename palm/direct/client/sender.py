@@ -220,6 +220,8 @@ class SplitSender:
 
     def _on_ending(self, key: bytes, split: Split, ending: Ending) -> list[bytes]:
         """Commit the end of an attempt, and return the keys of the splits to send next."""
+        if key not in self._plan.splits:  # its file has changed meanwhile, and is read again
+            return []
         if isinstance(ending, DeadLettered) and not split.evidence:
             # A worker will divide the split without running it, to find the row that is to blame.
             return self._plan.replace_split(key, [replace(split, evidence=ending.evidence)])
@@ -228,8 +230,7 @@ class SplitSender:
         assert isinstance(ending, bytes), "a split has one result"
         answer = msgspec.msgpack.decode(ending, type=Answer)
         if answer.problem is not None:
-            self._on_problem(key, Peer(answer.peer), answer.problem)
-            return [key]
+            return self._on_problem(key, Peer(answer.peer), answer.problem)
         if not self._publisher.accepts(answer.files):
             return [key]
         return self._commit(key, split, answer)
@@ -262,10 +263,16 @@ class SplitSender:
             groups += sizing.grouped(rest, share_bytes)
         return groups
 
-    def _on_problem(self, key: bytes, peer: Peer, problem: Problem) -> None:
-        """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
+    def _on_problem(self, key: bytes, peer: Peer, problem: Problem) -> list[bytes]:
         if problem.error_class == "JobChanged":
-            self._plan.check_files()
+            keys = self._plan.follow_changed_files(key)
+            if keys is not None:
+                return keys
+        self._avoid_or_stop(key, peer, problem)
+        return [key]
+
+    def _avoid_or_stop(self, key: bytes, peer: Peer, problem: Problem) -> None:
+        """Avoid a worker that cannot reach the files, or raise its error if no worker can."""
         self._workers.refresh()
         if self._workers.is_outdated(peer):  # the load balancer had no other instance to choose
             self._workers.check_any_allowed()

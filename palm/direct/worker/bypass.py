@@ -125,6 +125,7 @@ class Bypass:
         now = self._host.now()
         while self._uncounted:
             rows, failures, took_ns = self._uncounted.popleft()
+            self.instance.count_rows(rows, len(failures))
             stats.in_flight += rows
             stats.run_time_ns += took_ns
             stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)

@@ -209,6 +209,9 @@ class Calls:
         for sequence, outcome in zip(event.sequences, outcomes, strict=True):
             running.outcomes[sequence - first_sequence] = outcome
         self._turn.note_progress()
+        statuses = list(event.statuses or ())
+        unrun = statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
+        self._instance.count_rows(len(event.sequences) - unrun, statuses.count(Status.FAILED))
         running.unfinished -= len(event.sequences)
         if running.unfinished < max(self._enough_rows):
             self._signal.set()

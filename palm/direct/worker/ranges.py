@@ -26,7 +26,7 @@ from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
 
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
-"""The most rows that pass to the function at once, or their text if they are read by column. Both suit a CPU's cache."""
+"""The most rows that pass to the function at once, or their text if it is read by column. Both suit a CPU's cache."""
 
 DEADLINE_ROWS = 64
 """The same if rows have a deadline, because it also counts the time that they wait behind the others of their block."""
