@@ -37,6 +37,7 @@ class Target(Struct, frozen=True):
     delimiter: str
     spreadsheet: bool
     schema: bytes | None
+    partition_by: tuple[str, ...] = ()
 
 
 class SpellingCounts(Struct, frozen=True):

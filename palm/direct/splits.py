@@ -79,12 +79,13 @@ class Split(Struct, frozen=True):
 
 
 class WrittenFile(Struct, frozen=True):
-    """A file in the hidden directory of a sink. `id` replaces `{id}` in its final name."""
+    """A file in the hidden directory of a sink. `id` replaces `{id}` in its final name, below `partition`."""
 
     sink: int
     name: str
     id: str
     schema: bytes | None = None
+    partition: str = ""
 
 
 class Slice(Struct, frozen=True, array_like=True):

@@ -91,7 +91,7 @@ class Job:
             self.folder.fs.pipe_file(f"{self.folder.root}/{scratch}/{number}.attempt", payloads[number])
             partition = f"day={day}/" if self.folder.is_partitioned else ""
             attempts.append(Attempt(f"{number}.attempt", f"0000000-{number:011}-0000-0a1b2c3d", partition))
-        return lambda: FilesInternals(self.sink).file_sink.publish_all(attempts)
+        return lambda: FilesInternals(self.sink).file_sink.publish(attempts)
 
     def run(self, days: list[int]) -> Job:
         self.open()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import logging
+import posixpath
 import re
 import zlib
 from contextlib import contextmanager
@@ -17,9 +18,9 @@ from typing import TYPE_CHECKING, Callable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.csv_writer import CsvWriter, NewColumn
-from palm.connectors.files.folder_layout import file_name_for as file_name_for
+from palm.connectors.files.folder_layout import file_name_for
 from palm.connectors.files.locations import FileInfo, Location, error_text, is_chained, split_compression
-from palm.connectors.files.many_files import for_each, real_paths, rename_all
+from palm.connectors.files.many_files import find_missing, real_paths, rename_all
 from palm.connectors.files.merge_progress import MergeProgress
 from palm.connectors.files.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
@@ -202,19 +203,13 @@ class FileSink:
             files = self._folder.written_files(types) if self._folder else None
             return self._folder_schema().adopt(schema, files)
 
-    def has_attempt(self, name: str) -> bool:
-        with self._translate_errors():
-            return self._location.exists(f"{self.scratch}/{name}")
-
     def find_missing(self, names: Sequence[str]) -> list[str]:
         """Return those of the workers' files that are not in the hidden directory."""
-        are_found = for_each(self._location, self.has_attempt, names)
-        return [name for name, is_found in zip(names, are_found, strict=True) if not is_found]
+        with self._translate_errors():
+            missing = find_missing(self._location, [f"{self.scratch}/{name}" for name in names])
+        return list(map(posixpath.basename, missing))
 
-    def publish(self, name: str, id: str) -> None:
-        self.publish_all([Attempt(name, id)])
-
-    def publish_all(self, attempts: Sequence[Attempt]) -> None:
+    def publish(self, attempts: Sequence[Attempt]) -> None:
         """Move committed files to their places, or make them parts of the single file, unless that has been done."""
         self._warn_of_pairs()
         with self._translate_errors():

@@ -61,6 +61,11 @@ def remove_empty_directories(location: Location, directories: Iterable[str]) -> 
                 directory = posixpath.dirname(directory)
 
 
+def find_missing(location: Location, names: Sequence[str]) -> list[str]:
+    are_found = for_each(location, location.exists, names)
+    return [name for name, is_found in zip(names, are_found, strict=True) if not is_found]
+
+
 def real_paths(location: Location, files: Sequence[FileInfo]) -> dict[str, str]:
     """Return the path of each file, by its path without symbolic links."""
     paths = [location.root + file.name for file in files]

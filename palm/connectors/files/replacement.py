@@ -23,7 +23,7 @@ import msgspec
 from palm.connectors.files.folder_layout import FolderLayout
 from palm.connectors.files.folder_records import FolderRecords
 from palm.connectors.files.locations import Location
-from palm.connectors.files.many_files import for_each, remove_all, remove_empty_directories, rename_all
+from palm.connectors.files.many_files import find_missing, remove_all, remove_empty_directories, rename_all
 from palm.errors import ConnectorError
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER
@@ -131,18 +131,18 @@ class Replacement:
         """Return the staged files that are in the hidden directory. Raises ConnectorError if any has been lost."""
         hidden = {f"{self._scratch}/{name}" for name in self._location.names_in(self._scratch)}
         # A file has been published already if the journal has lost the commits since, as in a failover.
-        if lost := self._missing([final for name, final in staged.items() if name not in hidden]):
+        if lost := find_missing(self._location, [final for name, final in staged.items() if name not in hidden]):
             raise self._lost_error(lost)
         return [name for name in staged if name in hidden]
 
     def _carry_out(self, replaced: Sequence[str]) -> None:
         staged = self.staged_files()
         self._records.save({})  # after a takeover, `staged` could have the files of a later run
-        gone = self._missing([staged[name] for name in rename_all(self._location, staged)])
+        gone = find_missing(self._location, [staged[name] for name in rename_all(self._location, staged)])
         # A later job may have replaced such a file since it was published, but then also the old files beside it.
         incomplete = set(map(self._layout.partition_of, gone))
         endangered = [name for name in replaced if self._layout.partition_of(name) in incomplete]
-        if len(self._missing(endangered)) < len(endangered):
+        if len(find_missing(self._location, endangered)) < len(endangered):
             raise self._lost_error(gone)
         remove_all(self._location, replaced)
         if "/" in self._location.pattern:  # each file had a directory of its own
@@ -151,10 +151,6 @@ class Replacement:
         if replaced:
             records[_OLD] = _pack(sorted(set(self.old_files()).difference(replaced)))
         self._records.save(records)
-
-    def _missing(self, names: Sequence[str]) -> list[str]:
-        are_found = for_each(self._location, self._location.exists, names)
-        return [name for name, is_found in zip(names, are_found, strict=True) if not is_found]
 
     def _lost_error(self, names: Sequence[str]) -> ConnectorError:
         return ConnectorError(

@@ -7,10 +7,12 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals
 from palm.connectors.files.file_sink import FileSink
+from palm.connectors.files.record_folder import Attempt
 from palm.direct.client.plan import Plan
 from palm.direct.messages import Target
 from palm.direct.splits import WrittenFile
@@ -46,6 +48,11 @@ class Publisher:
         lacks_schema = any(opened.sink.is_parquet_folder and not opened.schema for opened in self._sinks)
         self.needs_schema = lacks_schema and _has_open_types(shared.types)
 
+    @property
+    def needs_current_workers(self) -> bool:
+        """Whether a worker of release 0.7.0 would write the files wrongly."""
+        return any(FilesInternals(opened.files).write_options.partition_by for opened in self._sinks)
+
     def targets(self) -> list[Target]:
         """Describe the sinks for a worker."""
         return [_target_for(opened) for opened in self._sinks]
@@ -54,8 +61,10 @@ class Publisher:
         """Check an answer's files before their commit. Returns False if another split has given a folder a different
         schema meanwhile, so that this one must run again.
         """
+        for index, opened in enumerate(self._sinks):
+            self._check_present(opened, [file.name for file in files if file.sink == index])
         # The last file has the widest schema, which the earlier ones then fit.
-        return all(self._accepts(file) for file in reversed(files))
+        return all(self._accepts_schema(file) for file in reversed(files))
 
     def publish_committed(self) -> None:
         """Commit the answers that have arrived, and publish their files. Repeating this after a crash is harmless."""
@@ -64,17 +73,21 @@ class Publisher:
         if not unpublished:
             return
         self._shared.flush()
-        for files in unpublished.values():
-            for file in files:
-                self._sinks[file.sink].sink.publish(file.name, file.id)
+        files = list(chain.from_iterable(unpublished.values()))
+        for index, opened in enumerate(self._sinks):
+            if attempts := [Attempt(file.name, file.id, file.partition) for file in files if file.sink == index]:
+                self._shared.retry(partial(opened.sink.publish, attempts))
         self._plan.forget_published(list(unpublished))
 
-    def _accepts(self, file: WrittenFile) -> bool:
+    def _check_present(self, opened: _OpenSink, names: list[str]) -> None:
+        outside = [name for name in names if os.path.basename(name) != name]
+        if missing := outside or opened.sink.find_missing(names):
+            self._shared.transact(self._shared.check_owner, read_only=True)  # a new owner may have finished the job
+            raise ConnectorError(f"a worker's file {missing[0]!r:.80} is missing from {opened.files}")
+
+    def _accepts_schema(self, file: WrittenFile) -> bool:
         shared = self._shared
         opened = self._sinks[file.sink]
-        if os.path.basename(file.name) != file.name or not opened.sink.has_attempt(file.name):
-            shared.transact(shared.check_owner, read_only=True)  # a new owner may have finished the job
-            raise ConnectorError(f"a worker's file {file.name!r:.80} is missing from {opened.files}")
         if file.schema is None or file.schema == opened.schema:
             return True
         shared.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
@@ -93,6 +106,7 @@ def _target_for(opened: _OpenSink) -> Target:
         delimiter=delimiter,
         spreadsheet=spreadsheet,
         schema=opened.schema,
+        partition_by=FilesInternals(opened.files).write_options.partition_by,
     )
 
 

@@ -10,19 +10,26 @@ import os
 import re
 from functools import partial
 from operator import methodcaller
-from typing import Any, BinaryIO, Callable
+from typing import Any, BinaryIO, Callable, Iterable, Iterator
 
 from palm.connectors.files.csv_writer import CsvWriter
-from palm.connectors.files.file_sink import OPENED_MARKER, file_name_for
-from palm.connectors.files.writers import encode_lines, write_file
+from palm.connectors.files.file_sink import OPENED_MARKER
+from palm.connectors.files.folder_layout import file_name_for
+from palm.connectors.files.line_batches import batches_of_lines
+from palm.connectors.files.many_files import for_each
+from palm.connectors.files.partitioning import Partitioner, hints_without
+from palm.connectors.files.result_tables import has_tables
+from palm.connectors.files.writers import column_names, encode_lines, tables_of
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_rows import Fields
+from palm.direct.worker.partition_buffer import PartitionBuffer
 from palm.direct.worker.ranges import Rows
-from palm.errors import BadRequest
+from palm.errors import BadRequest, ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.job_types import JobTypes
+from palm.payloads.column_types import ColumnType
 
 FILE_BYTES = 16 << 20
 """The size of the results in memory at which a file is written."""
@@ -51,32 +58,32 @@ class SinkFiles:
             from palm.connectors.files.parquet_writer import load_schema  # imports pyarrow
 
             self._schema = load_schema(target.schema)
+        self._partitioner = None
+        if target.partition_by:
+            self._partitioner = Partitioner(target.partition_by, self.location, target.format)
         self._pieces: list[Any] = []
-        """The lines or Arrow tables of the next file."""
+        """The lines or the Arrow tables of the next file, unless the sink has partitions."""
         self._size_bytes = 0
+        self._buffer: PartitionBuffer | None = None
+        """The results of the next files, if the sink has partitions."""
+        self._csv_columns: list[str] = []
         self._first_rows: Rows | None = None
 
     def begin(self, rows: Rows) -> None:
         """Say which rows the next results come from. A file is named after its first row."""
-        if not self._pieces:
+        if not self._pieces and self._buffer is None:
             self._first_rows = rows
 
     def add(self, output: Output) -> None:
         """Raises ResultRejected, and adds nothing, if a result does not fit."""
         if self.target.format == "whole":
             self._write_whole_files(output)
-            return
-        lines = encode_lines(output, self.target.format)
-        if not self._is_parquet_folder:
-            self._append([lines], len(lines))
-            return
-        from palm.connectors.files.parquet_writer import folder_tables  # imports pyarrow
-
-        schema, tables = folder_tables(self._schema, lines, output.types, self._types)
-        if self._schema is not None and schema != self._schema:
-            self.flush()
-        self._schema = schema
-        self._append(tables, sum(table.nbytes for table in tables))
+        elif self.target.format == "parquet" and has_tables(output.payloads):
+            self._add_returned_tables(output)
+        elif self._is_parquet_folder:
+            self._add_lines_as_tables(encode_lines(output, "parquet"), output.types)
+        elif lines := encode_lines(output, self.target.format):  # empty tables have no lines
+            self._add_lines(lines, output.types)
 
     def add_flat(self, fields: Fields, blocks: list[Rows]) -> bool:
         """Add flat results without JSON, if they have exactly the columns of a Parquet folder. Returns whether so."""
@@ -84,30 +91,44 @@ class SinkFiles:
             return False
         import pyarrow
 
+        from palm.connectors.files.partition_tables import split_table  # imports pyarrow
+
         schema = pyarrow.schema([(name, _ARROW_TYPES[field.cls]) for name, field in fields.items()])
-        if self._schema is not None and not schema.equals(self._schema, check_metadata=True):
+        written = pyarrow.schema(field for field in schema if field.name not in self.target.partition_by)
+        if self._schema is not None and not written.equals(self._schema, check_metadata=True):
             return False
-        self._schema = schema
         columns = []
         for index, arrow_type in enumerate(schema.types):
             cells = [rows.result_cells[index :: len(fields)] for rows in blocks]
             columns.append(pyarrow.chunked_array(cells, arrow_type))
         table = pyarrow.Table.from_arrays(columns, schema=schema)
-        self._append([table], table.nbytes)
+        if self._partitioner is None:
+            self._add_tables(written, [table], [])
+            return True
+        try:
+            table, partitions = split_table(self._partitioner, table)
+        except ResultRejected:  # `add` finds the rows that are to blame
+            return False
+        self._add_tables(written, [table], [partitions])
         return True
 
     def flush(self) -> None:
-        pieces = self._pieces
-        if not pieces:
-            return
-        assert self._first_rows is not None, "`begin` comes first"
+        pieces, buffer = self._pieces, self._buffer
         self._pieces = []
         self._size_bytes = 0
-        compress_as = self.location.pattern if self._is_folder else ""  # the client compresses a single file
-        name = self.write(partial(self._write_pieces, pieces), compress_as)
-        schema = self._schema.serialize().to_pybytes() if self._is_parquet_folder else None
-        id = file_id(self._first_rows, len(self._answer.files), name)
-        self._answer.files.append(WrittenFile(self.index, name, id, schema))
+        self._buffer = None
+        are_tables = self._is_parquet_folder or bool(pieces) and not isinstance(pieces[0], bytes)
+        names: dict[str, str] = {}
+        if buffer is not None:
+            names = self._write_partitions(buffer)
+        elif pieces:
+            names = {"": self._write_pieces(pieces, are_tables=are_tables)}
+        for number, (partition, name) in enumerate(names.items(), 1):
+            assert self._first_rows is not None, "`begin` comes first"
+            id = file_id(self._first_rows, len(self._answer.files), name)
+            is_last = number == len(names)  # it carries the schema that they share
+            schema = self._schema.serialize().to_pybytes() if are_tables and is_last else None
+            self._answer.files.append(WrittenFile(self.index, name, id, schema, partition))
 
     def write(self, write: Callable[[BinaryIO], object], compress_as: str = "") -> str:
         """Write a new file in the hidden directory, and return its name there."""
@@ -133,23 +154,113 @@ class SinkFiles:
                 "disk or bucket that they share"
             )
 
+    # -- collecting ---------------------------------------------------------------------------------------------------
+
+    def _add_lines(self, lines: bytes, types: ColumnType) -> None:
+        if self._partitioner is None:
+            self._append([lines], len(lines))
+            return
+        partitioned = self._partitioner.split_lines(lines, types)
+        if self.target.format == "csv":
+            self._csv_columns = column_names([partitioned.lines], self._csv_columns)
+        buffer = self._open_buffer()
+        buffer.add_lines(partitioned)
+        if buffer.is_full:
+            self.flush()
+
+    def _add_lines_as_tables(self, lines: bytes, types: ColumnType) -> None:
+        from palm.connectors.files.parquet_writer import folder_tables  # imports pyarrow
+        from palm.connectors.files.partition_tables import encode_partitions
+
+        partitions = []
+        if self._partitioner is not None:
+            lines, names = self._partitioner.split_lines(lines, types)
+            partitions = [encode_partitions(names)]
+        hints = hints_without(self._types, self.target.partition_by)
+        schema, tables = folder_tables(self._schema, lines, types, hints)
+        self._add_tables(schema, tables, partitions)
+
+    def _add_returned_tables(self, output: Output) -> None:
+        from palm.connectors.files.partition_tables import split_results  # imports pyarrow
+        from palm.connectors.files.table_schema import fit_tables
+
+        if self._partitioner is None:
+            tables, partitions = tables_of(output), []
+        else:
+            tables, partitions = split_results(self._partitioner, output)
+        if tables:
+            schema, tables = fit_tables(self._schema, tables)
+            self._add_tables(schema, tables, partitions)
+
+    def _add_tables(self, schema: Any, tables: list[Any], partitions: list[Any]) -> None:
+        """Add tables that fit the sink's new `schema`. `partitions` is as for `group_tables`, if the sink has any."""
+        if self._schema is not None and schema != self._schema:
+            self.flush()
+        self._schema = schema
+        if self._partitioner is None:
+            self._append(tables, sum(table.nbytes for table in tables))
+            return
+        buffer = self._open_buffer()
+        buffer.add_tables(tables, partitions)
+        if buffer.is_full:
+            self.flush()
+
+    def _open_buffer(self) -> PartitionBuffer:
+        if self._buffer is None:
+            self._buffer = PartitionBuffer()
+        return self._buffer
+
     def _append(self, pieces: list[Any], size_bytes: int) -> None:
+        if self._pieces and type(pieces[0]) is not type(self._pieces[0]):  # a part has either lines or tables
+            self.flush()
         self._pieces += pieces
         self._size_bytes += size_bytes
         if self._size_bytes >= FILE_BYTES:
             self.flush()
 
-    def _write_pieces(self, pieces: list[Any], file: BinaryIO) -> None:
+    # -- writing ------------------------------------------------------------------------------------------------------
+
+    def _write_partitions(self, buffer: PartitionBuffer) -> dict[str, str]:
+        """Write a file for each partition, and return its name by its partition."""
+
+        def write_partition(partition: str) -> str:
+            read = buffer.read_tables if self._is_parquet_folder else buffer.read_lines
+            return self.write(partial(self._write_records, partial(read, partition)), self.location.pattern)
+
+        partitions = buffer.seal()
+        names = for_each(self.location, write_partition, partitions)
+        buffer.close()
+        return dict(zip(partitions, names, strict=True))
+
+    def _write_pieces(self, pieces: list[Any], *, are_tables: bool) -> str:
+        if self._is_folder:
+            return self.write(partial(self._write_records, lambda: pieces), self.location.pattern)
+        # The client merges these parts like its own, and compresses the single file.
+        if are_tables:
+            from palm.connectors.files.table_parts import write_part  # imports pyarrow
+
+            return self.write(partial(write_part, tables=pieces))
+        return self.write(methodcaller("writelines", pieces))
+
+    def _write_records(self, read_pieces: Callable[[], Iterable[Any]], file: BinaryIO) -> None:
         if self._is_parquet_folder:
             from palm.connectors.files.parquet_writer import write_tables  # imports pyarrow
+            from palm.connectors.files.table_schema import written_schema
 
-            write_tables(file, pieces[0].schema, pieces)
-        elif self._is_folder:
+            write_tables(file, written_schema(self._schema), read_pieces())
+        elif self.target.format == "csv":
             csv = CsvWriter(self.target.delimiter, spreadsheet=self.target.spreadsheet)
-            parts = [partial(io.BytesIO, lines) for lines in pieces]
-            write_file(file, self.target.format, parts, types=self._types.result(), csv=csv)
-        else:  # the client merges these lines, like its own parts
-            file.writelines(pieces)
+            names = self._csv_columns or column_names(_batches_of(read_pieces()), [])
+            if names:
+                file.write(csv.format_header(names).encode())
+                file.writelines(csv.format_lines(names, batch) for batch in _batches_of(read_pieces()))
+        else:
+            file.writelines(read_pieces())
+
+
+def _batches_of(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    for lines in pieces:
+        yield from batches_of_lines([partial(io.BytesIO, lines)])
 
 
 def file_id(first_rows: Rows, number: int, name: str) -> str:
