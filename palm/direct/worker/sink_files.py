@@ -184,8 +184,9 @@ class SinkFiles:
         from palm.connectors.files.partition_tables import split_results  # imports pyarrow
         from palm.connectors.files.table_schema import fit_tables
 
+        partitions: list[Any] = []
         if self._partitioner is None:
-            tables, partitions = tables_of(output), []
+            tables = tables_of(output)
         else:
             tables, partitions = split_results(self._partitioner, output)
         if tables:
