@@ -147,6 +147,7 @@ def test_credentials_that_expire_at_any_request_are_named(s3, client):
     assert number > 20
 
 
+@pytest.mark.short
 def test_credentials_for_one_prefix_are_enough(s3, client):
     def outside_the_prefix(request):
         key = request.path.removeprefix(f"/{s3.bucket}").lstrip("/")

@@ -114,6 +114,7 @@ def test_a_split_writes_one_file_for_each_partition(sim: Simulation, monkeypatch
     ]
 
 
+@pytest.mark.short
 def test_a_map_reduce_replaces_the_partitions_of_its_results(sim: Simulation) -> None:
     sim.serve(Totals, name="totals", allow_files=[sim.folder])
     client = sim.client()

@@ -48,11 +48,6 @@ class Publisher:
         lacks_schema = any(opened.sink.is_parquet_folder and not opened.schema for opened in self._sinks)
         self.needs_schema = lacks_schema and _has_open_types(shared.types)
 
-    @property
-    def needs_current_workers(self) -> bool:
-        """Whether a worker of release 0.7.0 would write the files wrongly."""
-        return any(FilesInternals(opened.files).write_options.partition_by for opened in self._sinks)
-
     def targets(self) -> list[Target]:
         """Describe the sinks for a worker."""
         return [_target_for(opened) for opened in self._sinks]
