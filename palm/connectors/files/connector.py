@@ -165,6 +165,8 @@ class Files(FileConnector):
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"
+    # Newer attributes have a prefix, because programs subclass `Files`, and may use the obvious names.
+    _palm_write_options: WriteOptions = WriteOptions()
 
     def __init__(
         self,
@@ -203,8 +205,9 @@ class Files(FileConnector):
                 "incremental= applies to a source, and replace= and partition_by= to a sink: "
                 "pass them to different Files"
             )
-        # These have long names because programs subclass `Files`, and may have given the obvious ones a meaning.
-        self._palm_is_incremental, self._palm_write_options = incremental, write_options
+        # An earlier release cannot unpickle `WriteOptions`, and so refuses exactly the objects that have a new option.
+        if incremental or write_options != WriteOptions():
+            self._palm_is_incremental, self._palm_write_options = incremental, write_options
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
         self._options = ReadOptions(
