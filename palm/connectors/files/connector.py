@@ -106,7 +106,8 @@ class Files(FileConnector):
     A file that has been read is never read again. If its size changes, that counts as one failed message, and if only
     its time or ETag changes, PALM warns once. To load it again, run a new job with `replace=True`. A file that is
     partly read when a run stops is continued, unless it is gone or its first records have changed, which also counts as
-    one failure. A column from folder names keeps its first type, but a value that is not an integer stays text.
+    one failure. A direct job treats any change to such a file that way. A column from folder names keeps its first
+    type, but a value that is not an integer stays text.
 
     The ledger covers all runs. The logger `palm.client.progress` says how many files and rows were added since the last
     finished run, and `palm job` lists only the failures since then, and exits with 1 only for those.
