@@ -172,7 +172,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     return result
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Generator[None, object, object]:
+    if terminalreporter.verbosity < 1:
+        hide_simulator_notes(terminalreporter.getreports("passed"))
+    result = yield
+    report_how_to_repeat(terminalreporter)
+    return result
+
+
+def hide_simulator_notes(reports: list[pytest.TestReport]) -> None:
+    """Keep PALM's plugin from printing a line for each test that explores faults or leaves an instance idle."""
+    for report in reports:
+        vars(report).pop("palm_coverage", None)
+        vars(report).pop("palm_warnings", None)
+
+
+def report_how_to_repeat(terminalreporter: pytest.TerminalReporter) -> None:
     """Print a command for each test that failed with a seed other than CI's."""
     seed = terminalreporter.config.getoption("hypothesis_seed", None)
     sizes = [f"{name}={os.environ[name]}" for name in ("PALM_ALL_EXAMPLES", "PALM_SYSTEM_CASES") if name in os.environ]

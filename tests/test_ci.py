@@ -44,6 +44,10 @@ def collect(*options: str) -> set[str]:
     return set(re.findall(r"(?m)^(?:tests|examples)/\S+::.+", done.stdout))
 
 
+def functions_of(tests: set[str]) -> set[str]:
+    return {test.partition("[")[0] for test in tests}
+
+
 def files_of(tests: set[str]) -> set[str]:
     return {test.partition("::")[0] for test in tests}
 
@@ -53,10 +57,12 @@ def test_short_selection_and_the_rest_are_complete_and_share_only_the_models(tmp
     short_options, rest_options = pytest_options_of(tmp_path), pytest_options_of(tmp_path, "--rest")
     whole_options = pytest_options_of(tmp_path, "--all")
     short, rest, whole = collect(*short_options), collect(*rest_options), collect(*whole_options)
+    models = collect(*whole_options, "-m", "model and not long")
 
     assert whole_options[whole_options.index("-m") + 1] == "not long"
     assert short | rest == whole
-    assert short & rest == collect(*whole_options, "-m", "model and not long") != set()
+    assert short & rest == short & models
+    assert functions_of(short & models) == functions_of(models) != set()
     assert "--few-examples" in short_options and "--few-examples" not in rest_options + whole_options
     assert [file for file in files_of(whole) - files_of(short) if not file.startswith(NOT_SAMPLED)] == []
 

@@ -1,7 +1,7 @@
 """A pytest plugin that adds the marks by which `tools/test.sh` and CI select tests.
 
-The short selection has every model, all tests in `UNIT_TESTS`, and a sample of every other file. That sample is the
-tests that the file marks as `short`, or else its first one. A new file therefore needs no entry here.
+The short selection has the first case of every model, all tests in `UNIT_TESTS`, and a sample of every other file. That
+sample is the tests that the file marks as `short`, or else its first one. A new file therefore needs no entry here.
 """
 
 from __future__ import annotations
@@ -35,12 +35,16 @@ def mark_representatives(items: list[pytest.Item]) -> None:
 
 def mark_short(items: list[pytest.Item]) -> None:
     mark_first_cases([item for item in items if not item.nodeid.startswith(NOT_SAMPLED)], "short")
+    sampled_models = set()
     for item in items:
+        if item.nodeid.startswith(UNIT_TESTS):
+            item.add_marker("short")
         if is_model(item):
             item.add_marker("model")
-            item.add_marker("short")
-        elif item.nodeid.startswith(UNIT_TESTS):
-            item.add_marker("short")
+            function = item.nodeid.partition("[")[0]
+            if function not in sampled_models:
+                item.add_marker("short")
+                sampled_models.add(function)
 
 
 def mark_first_cases(items: list[pytest.Item], mark: str) -> None:
