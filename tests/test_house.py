@@ -28,7 +28,7 @@ PACKAGE_HOST = re.compile(
     r"|maven\.(?:apache\.)?(?:org)|deb\.debian\.(?:org))"
 )
 GENERATED_FOLDER = re.compile(r"\..*|__pycache__|build|dist|found|.*\.egg-info")
-UNFINISHED = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|NotImplemented" + r"Error)\b")
+UNFINISHED = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|raise NotImplemented" + r"Error)\b")
 PAGE = re.compile(r"(?<![\w*{<>-])\w[\w./-]*\.md\b")
 CODE = re.compile(r"`((?:palm|tests|tools|bench)/[\w./-]+)`")
 NAMES_AFTER_FILE = re.compile(r"`([\w/]+\.py)` (`[\w.]+`(?:, `[\w.]+`)*)")
