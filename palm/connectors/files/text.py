@@ -34,7 +34,10 @@ _NOT_TEXT = {
 }
 _MEDIA_SIGNATURES = (b"\xff\xd8\xff", b"\x89PNG", b"GIF87a", b"GIF89a", b"II*\0", b"MM\0*", b"%PDF-")
 """The first bytes of images and documents. They are not refused, so that a stray one does not stop a job on text."""
-_READ_WHOLE = "to send each file as one message, start a new job with --format whole, or format='whole' in Python"
+_READ_WHOLE = (
+    "to send each file as one message, start a new job with --format whole, or format='whole' in Python "
+    "(any old output stays)"
+)
 _UNDECODED = re.compile("[\udc00-\udcff]")
 BLANK = " \t\r\n\xa0\x1a"
 """The characters that a line may contain and still count as blank. Ctrl-Z is included because some Windows programs end

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager
+from math import ceil
 from typing import Iterator
 
 import msgspec
@@ -79,7 +80,9 @@ class SplitInput:
         self._worker.allowed.check_name(request.url, self._location, file_range.file)
         size = self._check_version(file_range).size or 0
         self._step.begin(self._subject_for(file_range), "reading")
-        self._location.expect((request.prefix, file_range.name, file_range.version), size, file_range.stop_offset)
+        self._location.expect(
+            (request.prefix, file_range.name, file_range.version), size, self._expected_stop(file_range)
+        )
         key = self._key_for(file_range)
         decisions = self._worker.decisions.get(key) or FileDecisions()
         if request.conclusions is not None:
@@ -89,6 +92,14 @@ class SplitInput:
             if isinstance(source.reader, CsvRows):
                 stack.callback(self._keep_decisions, key, decisions)
             yield source
+
+    def _expected_stop(self, file_range: FileRange) -> int:
+        """Return about how far this attempt will read. One that cuts pieces off a range does not read the rest."""
+        request = self._request
+        if not request.piece_bytes or request.survey is not None:
+            return file_range.stop_offset
+        pieces = ceil(file_range.size_bytes / request.piece_bytes)
+        return file_range.start.offset + file_range.size_bytes * min(request.max_pieces, pieces) // pieces
 
     def _shares_surveys(self, file_range: FileRange) -> bool:
         """Whether other workers may have pieces of this file, and the client has one of them survey it."""
