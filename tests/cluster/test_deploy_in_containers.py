@@ -13,13 +13,15 @@ from pathlib import Path
 from typing import Any
 
 import docker
+import pyarrow.parquet
 import pytest
 import yaml
 from docker.errors import APIError
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from palm import Client
+from palm import Client, Files
+from tests.connectors.test_failing_requests import running_store, s3  # noqa: F401  # fixtures
 from tests.support.cluster import cluster, wait_until
 from tests.support.containers import etcd_image, free_port
 from tests.support.tools import require
@@ -111,6 +113,26 @@ def test_image_runs_a_task_from_a_postgresql_journal_with_the_locked_versions(im
             server.remove(force=True)
     unlocked = set(installed) - set((ROOT / "requirements.lock").read_text().split())
     assert [line.partition("==")[0] for line in unlocked] == ["palm-cluster"]
+
+
+def test_image_runs_a_direct_job_from_s3_to_parquet_in_a_shared_folder(image: str, s3: Any, tmp_path: Path) -> None:  # noqa: F811  # the fixture
+    """The image's user is not the client's."""
+    s3.put("in.txt", b"boats\nharbour\n")
+    (out := tmp_path / "out").mkdir()
+    out.chmod(0o777)
+    variables = {"AWS_ENDPOINT_URL": s3.url, "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+    options = {"network_mode": "host", "environment": variables, "detach": True}
+    files = [f"{ROOT / 'examples/single'}:/app:ro", f"{out}:{out}"]
+    with cluster() as made, closing(docker.from_env()) as engine:
+        allowed = ["--allow-files", f"s3://{s3.bucket}/", "--allow-files", str(out)]
+        command = ["run", "shout.py", "--etcd", made.endpoint, *allowed]
+        server = engine.containers.run(image, command, volumes=files, **options)
+        try:
+            with Client(made.endpoint, journal=f"sqlite:///{tmp_path}/journal.db", ready_timeout=START_S) as client:
+                client.run("loud", s3.files("in.txt"), "shout.loud", into=Files(out / "{id}.parquet"), direct=True)
+        finally:
+            server.remove(force=True)
+    assert pyarrow.parquet.read_table(out).to_pydict() == {"value": ["BOATS!", "HARBOUR!"]}
 
 
 class Pod:

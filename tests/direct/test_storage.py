@@ -182,7 +182,7 @@ def test_worker_uses_rotated_credentials_in_the_same_job(sim, store):
 
 
 def test_damaged_file_is_not_tried_on_every_worker(sim):
-    (sim.folder / "in.csv.xz").write_bytes(lzma.compress(as_csv(readings(Random(1))))[:-3000])
+    (sim.folder / "in.csv.xz").write_bytes(lzma.compress(as_csv(readings(Random(1), note_bytes=2000)))[:-3000])
     sim.serve(Weather, name="weather", instances=3, allow_files=[sim.folder])
     with pytest.raises(ConnectorError, match="ends in the middle"):
         sim.client().run("job", Files(sim.folder / "in.csv.xz"), "weather.number", direct=True)
