@@ -94,6 +94,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         slices: For each table, in the order of the input, its slices for the split's partitions.
         conclusions: What other workers know about the split's file, or None if the client cannot share surveys.
         survey: If it is set, the worker only makes this survey of the split's file.
+        allows_new_chunks: Whether no worker of release 0.7.0 will get the rest. See `palm.direct.chunk_marks`.
     """
 
     split: Split
@@ -112,6 +113,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
     slices: list[list[Slice]]
     conclusions: Conclusions | None = None
     survey: Survey | None = None
+    allows_new_chunks: bool = False
 
 
 class Failed(Struct, frozen=True):
@@ -152,7 +154,9 @@ class Problem(Struct, frozen=True):
 
 
 class Answer(Struct, kw_only=True):
-    """The result of one attempt at a split. `rest` replaces the split, and `ran_s` is 0 if it was only cut."""
+    """The result of one attempt at a split. `rest` replaces the split, and `ran_s` is 0 if it was only cut.
+    `bundled_rows` counts the rows of the chunks that have ended, without the first of each.
+    """
 
     peer: str = ""
     problem: Problem | None = None
@@ -163,6 +167,7 @@ class Answer(Struct, kw_only=True):
     rest: list[Split] = []
     types: bytes = b"[null,null]"
     ran_s: float = 0
+    bundled_rows: int = 0
     conclusions: Conclusions | None = None
     needed_survey: Survey | None = None
     """The survey without which the rest cannot be read."""

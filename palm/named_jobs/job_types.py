@@ -127,6 +127,9 @@ class JobTypes:
         columns = self._columns_of(0) if self._route else None
         return columns.takes if columns else ""
 
+    def takes_tables(self) -> bool:
+        return self.parameter() in ("arrow", "pandas")
+
     def returns_tables(self) -> bool:
         """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""
         return self._returns == {"table"}

@@ -17,7 +17,7 @@ STREAM_PREFIX = b"\xff\xff\xff\xff"
 
 _PARQUET_ADVICE = (
     "the payload is a Parquet file, and not an Arrow IPC stream: for a table parameter, start a new job over "
-    "Files(path) without format='whole', with a client and servers after 0.7.0"
+    "Files(path) without format='whole', with a client and servers after 0.7.0 (any old output stays)"
 )
 
 
@@ -39,6 +39,9 @@ class UnencodedTable(bytes):
 
     def __len__(self) -> int:
         return self._size_bytes
+
+    def __repr__(self) -> str:
+        return f"<table of {self.table.num_rows} rows>"
 
 
 def is_table(kind: Any) -> bool:
@@ -71,7 +74,7 @@ def table_codec(kind: type) -> ValueCodec:
         if payload.startswith(b"PAR1"):
             raise BadPayload(_PARQUET_ADVICE)
         try:
-            table = payload.table if type(payload) is UnencodedTable else _read_stream(arrow, payload)
+            table = payload.table if type(payload) is UnencodedTable else _read_checked(arrow, payload)
             return table if kind is arrow.Table else _to_frame(table)
         except BadPayload:
             raise
@@ -81,9 +84,15 @@ def table_codec(kind: type) -> ValueCodec:
     return ValueCodec(kind.__name__, decode, encode)
 
 
-def _read_stream(arrow: Any, payload: bytes) -> Any:
+def read_own_table(payload: bytes) -> Any:
+    """Reverse `encode_table` without any check. Use this only for a payload that this process has encoded."""
+    ipc = import_module("pyarrow").ipc
+    return ipc.open_stream(payload, options=ipc.IpcReadOptions(use_threads=False)).read_all()
+
+
+def _read_checked(arrow: Any, payload: bytes) -> Any:
     check_expanded_size(arrow, payload)
-    table = arrow.ipc.open_stream(payload, options=arrow.ipc.IpcReadOptions(use_threads=False)).read_all()
+    table = read_own_table(payload)
     table.validate(full=True)  # Arrow trusts offsets, so bad ones would crash the process later
     return table
 

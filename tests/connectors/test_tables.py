@@ -31,7 +31,7 @@ def client(sim: Simulation, tmp_path: Path) -> Client:
     return sim.client()
 
 
-@pytest.fixture(params=["ordinary"])
+@pytest.fixture(params=["ordinary", "direct"])
 def run(request: pytest.FixtureRequest, client: Client) -> Runner:
     return partial(client.run, "job", direct=request.param == "direct")
 

@@ -1,7 +1,6 @@
 """A direct job gives the same rows, types, failures and ledger as an ordinary one, whatever its input and faults.
 
-The limits are made so small that a few hundred rows are cut into many splits, files and tables. The simulator runs each
-row as a message, so only real processes take the path for flat rows.
+The limits are made so small that a few hundred rows are cut into many splits, files and tables.
 """
 
 from __future__ import annotations
@@ -26,17 +25,22 @@ import pyarrow.parquet
 import pytest
 
 from palm import Client, Files
+from palm.connectors.files import chunks
 from palm.direct.client import plan, sizing
 from palm.errors import HandlerFailed
+from palm.payloads.table_codec import STREAM_PREFIX
 from palm.testing import Simulation
 from tests.connectors import direct_servers as servers
 from tests.connectors.test_failing_requests import running_store  # noqa: F401  # a fixture
+from tests.direct import table_servers
 from tests.support.cluster import cluster, wait_until
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
 WORKER_LIMITS = {
     "scanning.SCAN_BYTES": 128,
+    "ranges.chunks.DEFAULT_TABLE_ROWS": 9,
+    "ranges.chunks.CHUNK_BYTES": 700,
     "cutting.NARROWING_PIECES": 8,
     "ranges.BLOCK_ROWS": 16,
     "ranges.BLOCK_CHARS": 600,
@@ -65,9 +69,14 @@ ROUTES = {
     "reduction": ["totals.join", "totals.finished", "lists.join"],
     "failed key": ["totals.finished"],
     "poison": ["shop.bill", "totals.join"],
+    "tables": [
+        *["ledgers.bill"] * 3,
+        *("ledgers.frame", "ledgers.unordered", "ledgers.several", "ledgers.parse"),
+        ["ledgers.rows", "ledgers.plain"],
+    ],
 }
 SINKS = [*["{id}.parquet"] * 3, "{id}.jsonl", "{id}.csv.gz", "all.csv", "all.parquet", "all.jsonl"]
-SERVERS = {"shop": servers.Shop, "totals": servers.Totals, "lists": servers.Lists}
+SERVERS = {"shop": servers.Shop, "totals": servers.Totals, "lists": servers.Lists, "ledgers": table_servers.Ledgers}
 names = count()
 
 
@@ -91,14 +100,22 @@ class Case:
             except HandlerFailed as error:  # a key has failed
                 raised = without_ids(str(error))
             failures = Counter(
-                (type(one.error), without_ids(str(one.error)), one.payload) for one in client.named_jobs.failures(name)
+                (type(one.error), without_ids(str(one.error)), content_of(one.payload))
+                for one in client.named_jobs.failures(name)
             )
             outputs = [read_folder(f"{out}/{index}", **storage) for index in range(len(sinks))]
             seen.append((client.named_jobs.info(name).ledger, failures, outputs, raised))
-            if "shop." in str(self.route):
+            if "shop." in str(self.route) or "ledgers." in str(self.route):
                 client.named_jobs.retry(name)
                 headers |= {"fixed": "/"}
         return seen
+
+
+def content_of(payload):
+    """Return a payload, or the rows of a table, whose batches depend on where the reading began."""
+    if not payload.startswith(STREAM_PREFIX):
+        return payload
+    return repr(pyarrow.ipc.open_stream(payload).read_all().to_pylist())
 
 
 def without_ids(text):
@@ -132,11 +149,15 @@ def generate_case(rng, kind):
         is_plain = rng.random() < 0.4
         rows = [generate_row(rng, next(ids), is_plain) for _ in range(rng.choice([1, 9, 60, 150]))]
         suffix = rng.choice([".csv", ".csv", ".csv", ".csv.gz", ".tsv", ".jsonl", ".parquet"])
+        if kind == "tables" and (route == "ledgers.parse" or rng.random() < 0.5):
+            suffix = ".parquet"
         files[f"{rng.choice(['', '', '', 'day=1/'])}{number}{suffix}"] = encode_file(rng, rows, suffix, is_plain)
     if kind == "failed key":
         rows = [generate_row(rng, next(ids), True) | {"customer": name, "quantity": 1} for name in ("broken", "c1")]
         files["broken.csv"] = encode_file(rng, rows, ".csv", True)
     options = {"chunk": rng.choice([1, 7])} if route == "shop.count" else {}
+    if kind == "tables":
+        options = {"chunk": rng.choice([4, 7] if route == "ledgers.parse" else [None, None, 4, 7, 40])}
     return Case(files, route, rng.sample(SINKS, rng.choice([1, 1, 1, 2])), options)
 
 
@@ -176,6 +197,8 @@ def limit_client(patch, rng):
     split_bytes = rng.choice([200, 600, 600, 2000])
     patch.setattr(sizing, "MIN_SPLIT_BYTES", 1)
     patch.setattr(sizing, "MAX_SPLIT_BYTES", split_bytes)
+    for constant in ("DEFAULT_TABLE_ROWS", "CHUNK_BYTES"):  # an ordinary job's client makes the chunks
+        patch.setattr(chunks, constant, WORKER_LIMITS[f"ranges.chunks.{constant}"])
     patch.setattr(plan, "MERGE_BYTES", 2000)
     patch.setattr(sizing, "RUN_S", rng.choice([0.15, 10]))
 
@@ -234,6 +257,10 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
         reach("failures")
 
 
+def source_of(module):
+    return Path(module.__file__).read_text().replace("from __f", "#")
+
+
 @pytest.fixture(scope="module")
 def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
     """Two workers of each server, with small limits and their own credentials for S3."""
@@ -242,7 +269,7 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
     modules = sorted({constant.partition(".")[0] for constant in WORKER_LIMITS})
     lines = ["import fsspec.config", f"from palm.direct.worker import {', '.join(modules)}"]
     lines += [f"{constant} = {value}" for constant, value in WORKER_LIMITS.items()]
-    lines += [f"fsspec.config.conf['s3'] = {credentials}", Path(servers.__file__).read_text().replace("from __f", "#")]
+    lines += [f"fsspec.config.conf['s3'] = {credentials}", *map(source_of, (servers, table_servers))]
     (folder / "servers.py").write_text("\n".join(lines))
     running_store.admin.create_bucket(Bucket="direct")
     with cluster() as real_cluster:
@@ -256,7 +283,8 @@ def real(tmp_path_factory, running_store):  # noqa: F811  # the fixture
             yield client, folder, workers, serve
 
 
-@pytest.mark.parametrize(("kind", "is_remote"), [(kind, s3) for kind in ("rows", "reduction") for s3 in (False, True)])
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("kind", ["rows", "reduction", "tables"])
 @random_examples(3)
 def test_direct_job_equals_the_ordinary_one_on_real_processes(real, running_store, kind, is_remote, seed):  # noqa: F811  # the fixture
     client, folder, _, _ = real

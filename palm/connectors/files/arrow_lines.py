@@ -29,7 +29,7 @@ _DATE = r"[1-9]\d{3}-\d\d-\d\d"
 
 def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
     """Return the table, or None if a row needs more care or may not fit the schema."""
-    declared = types if isinstance(types, dict) else {"value": types}
+    declared: dict[str, ColumnType] = types if isinstance(types, dict) else {"value": types}
     vectors = [field for field in schema if field.type == _VECTOR and declared.get(field.name) in _VECTOR_HINTS]
     if vectors:
         return _parse_with_vectors(lines, schema, declared, vectors)

@@ -45,7 +45,7 @@ class TableChunk(NamedTuple):
 
 
 def sends_tables(format: Format, types: JobTypes) -> bool:
-    return format in ROW_FORMATS and types.parameter() in ("arrow", "pandas")
+    return format in ROW_FORMATS and types.takes_tables()
 
 
 def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | None:

@@ -14,7 +14,6 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 import msgspec
 
 from palm.connectors.files import chunks, parquet_checksum
-from palm.connectors.files.chunks import as_chunk as as_chunk
 from palm.connectors.files.locations import FileInfo, Location, error_text
 from palm.connectors.files.parquet import ParquetRows
 from palm.connectors.files.partitions import Partitions, add_columns

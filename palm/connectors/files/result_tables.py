@@ -14,7 +14,7 @@ from palm.connectors.files.parquet import import_pyarrow, json_rows
 from palm.connectors.files.read_options import Format
 from palm.errors import BadRequest, ResultRejected
 from palm.payloads.numpy_codec import NPY_PREFIX, array_codec
-from palm.payloads.table_codec import STREAM_PREFIX, table_codec
+from palm.payloads.table_codec import STREAM_PREFIX, read_own_table, table_codec
 from palm.payloads.values import BadPayload, check_finite
 
 _LINES_ROWS = 1024
@@ -32,15 +32,16 @@ def has_tables(payloads: Sequence[bytes]) -> bool:
     return any(map(is_tabular, payloads))
 
 
-def tables_in(payloads: Sequence[bytes]) -> Iterator[Any]:
+def tables_in(payloads: Sequence[bytes], *, are_own: bool = False) -> Iterator[Any]:
     """Yield the rows of tables and arrays, in tables that are not empty. An array is a row with a list in the column
-    `value`. Raises ResultRejected if a result has no such form.
+    `value`. `are_own` says that this process has encoded them. Raises ResultRejected if a result has no such form.
     """
     try:
         arrow = import_pyarrow()
+        decode = read_own_table if are_own else table_codec(arrow.Table).decode
         for header, group in groupby(payloads, _array_header):
             alike = list(group)
-            tables = [_table_of_arrays(arrow, alike)] if header else map(table_codec(arrow.Table).decode, alike)
+            tables = [_table_of_arrays(arrow, alike)] if header else map(decode, alike)
             yield from (_without_notes(arrow, table) for table in tables if len(table))
     except (BadPayload, BadRequest, ImportError) as error:
         raise ResultRejected(f"a table or array cannot be turned into rows: {error}") from error

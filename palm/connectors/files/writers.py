@@ -70,11 +70,11 @@ def _encode_with_tables(output: Output, format: Format) -> bytes:
     return b"".join(pieces)
 
 
-def tables_of(output: Output) -> list[Any]:
+def tables_of(output: Output, *, are_own: bool = False) -> list[Any]:
     """Return results of which some are tables or arrays as Arrow tables, for a Parquet file. None of them is empty."""
     from palm.connectors.files.parquet_writer import folder_tables  # imports pyarrow
 
-    tables = list(tables_in([payload for payload in output.payloads if is_tabular(payload)]))
+    tables = list(tables_in([payload for payload in output.payloads if is_tabular(payload)], are_own=are_own))
     if others := [payload for payload in output.payloads if not is_tabular(payload)]:
         tables += folder_tables(None, encode_lines(replace(output, payloads=others), "parquet"), output.types, None)[1]
     return tables

@@ -13,6 +13,7 @@ from palm.connectors.files.locations import Location
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route
+from palm.direct.client.chunk_needs import ChunkNeeds
 from palm.direct.client.failures import load_failed_keys
 from palm.direct.client.permissions import share_like_parent
 from palm.direct.client.plan import Plan
@@ -70,6 +71,11 @@ class DirectJob:
         self._share_hidden_directories()
         publisher = Publisher(shared, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
+            workers.require_current()
+        sink_formats = [target.format for target in publisher.targets()]
+        needs = ChunkNeeds(source.read_options, plan.splits.values(), sink_formats, shared.types)
+        needs.warn_of_rows_as_text()
+        if needs.needs_current_workers(all_are_current=workers.are_all_current):
             workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
         is_first_run = not plan.rows
@@ -146,7 +152,7 @@ class _ProgressLog:
 
     def report(self) -> None:
         now = time.monotonic()
-        rows = self._plan.rows
+        rows = self._plan.rows + self._plan.bundled_rows
         if now - self._reported_at < REPORT_INTERVAL_S or rows == self._reported_rows:
             return
         self._reported_at = now

@@ -34,7 +34,7 @@ from palm.ports.journal import Transaction
 MERGE_BYTES = 8 << 20
 """The size of the tables that one split of a map-reduce's second round merges, unless one partition is larger."""
 
-_FILES, _SPLIT, _UNPUBLISHED, _TABLE, _MERGING = range(2, 7)
+_FILES, _SPLIT, _UNPUBLISHED, _TABLE, _MERGING, _BUNDLED_ROWS = range(2, 8)
 """The kinds of record, after `DIRECT_SHARE` and `DIRECT_REDUCES`. They take the place of a window's end."""
 
 
@@ -63,6 +63,7 @@ class Plan:
         has_written: Whether this run has committed a file.
         is_merging: Whether the second round of a map-reduce has begun.
         rows: The number of rows that have ended, which is also the sequence number for the next failure.
+        bundled_rows: The rows that this lacks, because it counts a chunk as one.
     """
 
     def __init__(self, context: SenderContext, source: FilesInternals, workers: int) -> None:
@@ -79,6 +80,7 @@ class Plan:
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
         self.unpublished: dict[bytes, list[WrittenFile]] = _decode(stored, _UNPUBLISHED, list[WrittenFile])
         self.has_written = False
+        self.bundled_rows: int = _decode(stored, _BUNDLED_ROWS, int).get(b"", 0)
         self.is_merging = any(record.kind == _MERGING for record in stored)
         self._tables: list[WrittenTable] = list(_decode(stored, _TABLE, WrittenTable).values())
         self._range_counts = Counter[bytes]()
@@ -178,6 +180,9 @@ class Plan:
         with self._shared.changed:
             split = self.splits[key]
             ended = self._end_rows(answer, has_keys=bool(split.partitions))
+            if answer.bundled_rows:
+                self.bundled_rows += answer.bundled_rows
+                records.append(_Record(_BUNDLED_ROWS, b"", pack(self.bundled_rows)))
             self._tables += answer.tables
             if answer.files:
                 self.has_written = True
@@ -186,7 +191,7 @@ class Plan:
             self._remove_split(key, records)
             keys = self._add_splits(rest, records)
             finished = [file_range.name for file_range in split.ranges if not self._range_counts[file_range.name]]
-            rows = ended.delivered + len(ended.failed_rows)
+            rows = ended.delivered + len(ended.failed_rows) + answer.bundled_rows
             self._save(records, ended.write, partial(self.inputs.write_progress, self.inputs.infos_of(finished), rows))
         return keys
 

@@ -181,6 +181,7 @@ class SplitSender:
             slices=self._plan.slices_of(split.partitions),
             conclusions=self._surveys.conclusions_for(split),
             survey=survey,
+            allows_new_chunks=self._workers.must_be_current,
         )
 
     @property

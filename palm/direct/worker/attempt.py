@@ -33,6 +33,7 @@ from palm.direct.worker.worker import Worker
 from palm.errors import PACKAGE, ConnectorError, Forbidden
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
+from palm.runtime.user_code.declarations.options import options_of
 from palm.wire.failure import encode_failure
 
 
@@ -165,12 +166,14 @@ class Attempt:
             runner = FlatRunner(bypass, name, flat)
             outputs.flat_fields = runner.result_fields
             shortcut = runner.run_block
-        self._write(
-            calls.run(source.blocks(calls.block_size, as_columns=flat is not None), shortcut),
-            outputs,
-            calls,
-            bypass.turn,
-        )
+        as_columns = flat is not None or self._takes_unencoded_tables()
+        blocks = source.blocks(calls.block_size, as_columns=as_columns)
+        self._write(calls.run(blocks, shortcut), outputs, calls, bypass.turn)
+
+    def _takes_unencoded_tables(self) -> bool:
+        """Whether the first function takes tables in this process. Middleware never sees a payload."""
+        function = self._instance.functions[self._request.functions[0]]
+        return self._types.takes_tables() and not options_of(function).process
 
     def _may_bypass_scheduler(self) -> bool:
         instance = self._instance

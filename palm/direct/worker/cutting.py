@@ -36,12 +36,12 @@ def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
         starts = _read_through(source, max_pieces, max_pieces * piece_bytes, piece_bytes)
     elif not starts:
         starts = _read_through(source, count, inf, piece_bytes)
-    return [Split([piece]) for piece in _pieces(whole, starts)]
+    return [Split([piece]) for piece in _pieces(source, starts)]
 
 
 def narrow(source: RangeReader) -> list[Split]:
     """Return the pieces of a range that may have crashed a worker."""
-    pieces = _pieces(source.range, _read_through(source, NARROWING_PIECES, inf, source.range.size_bytes))
+    pieces = _pieces(source, _read_through(source, NARROWING_PIECES, inf, source.range.size_bytes))
     splits = []
     for piece in pieces:
         is_single = len(pieces) == 1 or piece.stop_line == piece.start.line + 1
@@ -49,9 +49,11 @@ def narrow(source: RangeReader) -> list[Split]:
     return splits
 
 
-def _pieces(whole: FileRange, starts: list[Position]) -> list[FileRange]:
+def _pieces(source: RangeReader, starts: list[Position]) -> list[FileRange]:
+    whole = source.range
+    first = replace(whole.start, mark=source.stored_mark(None)) if whole.is_whole_file else whole.start
     distinct_starts = {start.line: start for start in starts}.values()
-    bounds = [whole.start, *distinct_starts]
+    bounds = [first, *distinct_starts]
     pieces = []
     for start, stop in pairwise(bounds):
         pieces.append(replace(whole, start=start, stop_line=stop.line, stop_offset=stop.offset))
@@ -61,7 +63,9 @@ def _pieces(whole: FileRange, starts: list[Position]) -> list[FileRange]:
 
 def _find_quickly(source: RangeReader, offsets: list[int], piece_bytes: int) -> list[Position]:
     """Return the start of a message near each offset, for as many as can be found without parsing the rows."""
-    if source.options.chunk:  # only the reader knows where a chunk ends
+    if isinstance(source.reader, ParquetRows) and source.has_new_chunks:
+        return _chunks_at(source, source.reader, offsets)
+    if source.chunk_rows:  # only the reader knows where a chunk ends
         return []
     if isinstance(source.reader, ParquetRows):
         return _rows_at(source.range, source.reader, offsets)
@@ -101,6 +105,19 @@ def _read_through(source: RangeReader, count: int, max_bytes: float, piece_bytes
         starts.append(Position(line, block_start.mark, offset))
     if rest_start is not None:
         starts.append(rest_start)
+    return starts
+
+
+def _chunks_at(source: RangeReader, reader: ParquetRows, offsets: list[int]) -> list[Position]:
+    """Return a row near each offset. A chunk of a Parquet file begins after each multiple of the chunk size."""
+    assert source.chunk_rows, "the file is read in chunks"
+    whole = source.range
+    stop_line = whole.stop_line or reader.row_count + 1
+    starts = []
+    for position in _rows_at(whole, reader, offsets):
+        rows_before = round((position.line - 1) / source.chunk_rows) * source.chunk_rows
+        if max(1, whole.start.line) < rows_before + 1 < stop_line:
+            starts.append(Position(rows_before + 1, source.stored_mark(rows_before), position.offset))
     return starts
 
 

@@ -20,6 +20,7 @@ from palm.named_jobs.records import escape_for_storage, result_ids
 from palm.named_jobs.sender import with_digits
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.declared import StringForm
+from palm.payloads.table_codec import UnencodedTable, encode_table
 
 BATCH_ROWS = 8192
 """The number of rows whose results are converted together, unless they reach `MAX_OUTPUT_BYTES` first."""
@@ -76,6 +77,8 @@ class Outputs:
         else:
             block = self._separate_failures(rows, outcomes)
         self._answer.delivered += len(block.outcomes)
+        if rows.bundled_rows and outcomes[0] is not None:
+            self._answer.bundled_rows += rows.bundled_rows
         if not self._sinks or not block.outcomes:
             return
         if classes == {list} and not any(block.outcomes):  # no row has a result
@@ -107,6 +110,8 @@ class Outputs:
     def _fail(self, rows: Rows, index: int, cause: Unreadable | Failed | Rejections) -> None:
         record = rows.records[index]
         payload = record.raw if isinstance(record, Unreadable) else record
+        if isinstance(payload, UnencodedTable):  # a retry is an ordinary message
+            payload = encode_table(payload.table)
         identity = rows.id_of(index), rows.file or None, rows.lines[index] or None
         if isinstance(cause, Unreadable):
             row = FailedRow(*identity, payload, unreadable=escape_for_storage(cause.reason))

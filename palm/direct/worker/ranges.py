@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any, Iterator, Mapping, Sequence
+from typing import Any, Iterator, Mapping, NamedTuple, Sequence
 
+from palm.connectors.files import chunks
 from palm.connectors.files.block import Block, ColumnRows
-from palm.connectors.files.chunks import as_chunk
 from palm.connectors.files.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
 from palm.connectors.files.file_source import BATCH_BYTES
 from palm.connectors.files.locations import Location, split_compression
@@ -17,13 +17,16 @@ from palm.connectors.files.partitions import Partitions, add_columns
 from palm.connectors.files.readers import open_reader, read_records
 from palm.connectors.files.text import byte_offset_of
 from palm.core.text.printable import encodable
+from palm.direct import chunk_marks
 from palm.direct.messages import SplitRequest, decode_options
 from palm.direct.splits import FileRange, Position
 from palm.direct.worker.block_size import BlockSize
+from palm.direct.worker.problems import Refused
 from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
+from palm.payloads.table_codec import UnencodedTable, encode_table
 
 BLOCK_ROWS, BLOCK_CHARS = 2048, 1 << 18
 """The most rows that pass to the function at once, or their text if it is read by column. Both suit a CPU's cache."""
@@ -47,6 +50,8 @@ class Rows:
         runs_to_end: Whether it would be slow to continue from `mark`, as in a compressed file.
         result_cells: The fields of all flat results, in one list. Tuples would slow the garbage collector.
         is_placeholder: Whether the rows could not be read, so that the turn must end before them.
+        ids: The id of each message, for a table and its unreadable rows.
+        bundled_rows: The number of a chunk's rows, without the first.
     """
 
     range: FileRange
@@ -57,6 +62,8 @@ class Rows:
     offsets: tuple[int, int]
     runs_to_end: bool
     result_cells: list[Any] = field(default_factory=list)
+    ids: Sequence[str] = ()
+    bundled_rows: int = 0
     is_placeholder: bool = False
 
     @classmethod
@@ -74,6 +81,8 @@ class Rows:
         return self.records.chars if isinstance(self.records, ColumnRows) else 0
 
     def id_of(self, index: int) -> str:
+        if self.ids:
+            return self.ids[index]
         if self.id_prefix is None:
             return self.file
         line = self.lines[index]
@@ -87,11 +96,21 @@ class Rows:
         return Position(self.lines[index], self.mark, start + (stop - start) * index // len(self.lines))
 
 
+class _Chunk(NamedTuple):
+    """A chunk, followed by its unreadable rows. See `Rows` for the other fields."""
+
+    block: Block
+    bundled_rows: int = 0
+    ids: Sequence[str] = ()
+
+
 class RangeReader:
     """An open file of `file_bytes` bytes. `stack` closes it.
 
     Attributes:
         needed_survey: The survey for whose lack `blocks` has ended with a placeholder, if any.
+        chunk_rows: The most records in a message, or None if each is a message of its own.
+        has_new_chunks: Whether the range follows the rules of `palm.direct.chunk_marks`.
     """
 
     def __init__(
@@ -120,26 +139,31 @@ class RangeReader:
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
         _, compression = split_compression(name)
         self.runs_to_end = compression is not None or location.is_http or self.format == "whole"
-        if file_range.start.mark is not None:
-            self.reader.seek(file_range.start.mark)
+        self.chunk_rows = chunks.chunk_rows(self.options, self.format, types)
+        self.has_new_chunks = self._choose_chunks()
+        if (mark := chunk_marks.unwrapped(file_range.start.mark)) is not None:
+            self.reader.seek(mark)
 
     def blocks(
         self, *, as_columns: bool = False, block_size: BlockSize | None = None, max_bytes: int = BATCH_BYTES
     ) -> Iterator[Rows]:
-        """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`. `block_size`
-        and `max_bytes` limit the blocks of other rows.
+        """Yield the range's messages. With `as_columns`, the records of plain CSV rows are `ColumnRows`, and a table
+        is an `UnencodedTable`. `block_size` and `max_bytes` limit the blocks of other rows.
         """
         id_prefix = None
         if self.format != "whole":
             id_prefix = f"{self._request.prefix}{encodable(self.range.file)}:"
-        stop_line = self.range.stop_line
         done = set(self.range.done)
-        mark = self.range.start.mark
-        last_line = 0
+        mark = chunk_marks.unwrapped(self.range.start.mark)
+        last_line = bundled_rows = 0
+        ids: Sequence[str] = ()
         while True:
             mark = self.reader.tell() or mark
             try:
-                block = self._read(as_columns, self._count_after(last_line, block_size), max_bytes)
+                if self.chunk_rows:
+                    block, bundled_rows, ids = self._read_chunk(self.chunk_rows, as_columns)
+                else:
+                    block = self._read(as_columns, self._count_after(last_line, block_size), max_bytes)
             except SurveyNeeded as needed:
                 yield from self._unread_rest(last_line, mark, needed.survey)
                 return
@@ -151,9 +175,38 @@ class RangeReader:
             if lines and block_size is not None:
                 block_size.record(len(lines))
             if lines:
-                yield Rows(self.range, lines, self._checked(records), id_prefix, mark, offsets, self.runs_to_end)
-            if stop_line is not None and last_line >= stop_line:
+                records, stored_mark = self._checked(records), self.stored_mark(mark)
+                rows = Rows(self.range, lines, records, id_prefix, stored_mark, offsets, self.runs_to_end)
+                rows.ids, rows.bundled_rows = ids, bundled_rows
+                yield rows
+            if self._has_passed_stop(block):
                 return
+
+    def stored_mark(self, mark: Any) -> Any:
+        """Return the `Position.mark` for one of the reader's offsets."""
+        return chunk_marks.wrapped(mark) if self.has_new_chunks else mark
+
+    def _choose_chunks(self) -> bool:
+        """Return whether to follow the new rules. A range that has been cut or begun keeps those that it has."""
+        has_default_size = self.chunk_rows is not None and not self.options.chunk
+        has_parquet_chunks = self.chunk_rows is not None and self.format == "parquet"
+        if self.range.is_whole_file:
+            return has_default_size or has_parquet_chunks and self._request.allows_new_chunks
+        is_new = chunk_marks.has_new_chunks(self.range)
+        if not self.options.chunk and is_new != has_default_size:
+            raise Refused(
+                f"the job has begun to read {encodable(self.range.file)} as {'tables' if is_new else 'rows'}, which "
+                f"the function {self._request.functions[0]!r} does not take: start a new job (the old output "
+                "stays)"
+            )
+        return is_new
+
+    def _has_passed_stop(self, block: Block) -> bool:
+        if self.range.stop_line is None:
+            return False
+        if isinstance(self.reader, ParquetRows):  # which knows where its next chunk would begin
+            return bool(self.reader.tell() + 1 >= self.range.stop_line)
+        return bool(block.lines[-1] >= self.range.stop_line)
 
     def _count_after(self, last_line: int, block_size: BlockSize | None) -> int:
         """Return how many records to read next."""
@@ -174,7 +227,7 @@ class RangeReader:
             line += 1
         if self.range.stop_line is None or line < self.range.stop_line:
             self.needed_survey = survey
-            yield Rows.placeholder(self.range, Position(line, mark, self._offset_of(mark)))
+            yield Rows.placeholder(self.range, Position(line, self.stored_mark(mark), self._offset_of(mark)))
 
     def _hinted_fields(self) -> Mapping[str, Field]:
         return self._types.payload() or {}
@@ -201,8 +254,6 @@ class RangeReader:
         return max(start_offset, min(offset, self.range.stop_offset))
 
     def _read(self, as_columns: bool, count: int, max_bytes: int) -> Block:
-        if self.options.chunk and self.format != "whole":
-            return self._read_chunk(self.options.chunk)
         if as_columns and isinstance(self.reader, CsvRows) and not self._constants:
             return self._read_columns(self.reader)
         return self._read_records(count, max_bytes)
@@ -215,10 +266,39 @@ class RangeReader:
             self._block_chars = BLOCK_CHARS // 32 + 1
         return block
 
-    def _read_chunk(self, chunk_rows: int) -> Block:
-        lines, records = self._read_records(chunk_rows, BATCH_BYTES)
-        messages = as_chunk(list(records), self.reader, self.format, self._constants)
-        return Block(list(lines[:1]) * len(messages), messages)
+    def _read_chunk(self, chunk_rows: int, is_unencoded: bool) -> _Chunk:
+        reader, name, constants = self.reader, self.range.file, self._constants
+        sends_tables = chunks.sends_tables(self.format, self._types)
+        if isinstance(reader, ParquetRows):
+            line = reader.tell() + 1
+            table = self._read_parquet_chunk(reader, chunk_rows)
+            if table is None:
+                return _Chunk(Block([], []))
+            if not sends_tables:
+                return _Chunk(Block([line], [chunks.parquet_file_of(table, constants)]), len(table) - 1)
+            chunk = chunks.chunk_of_parquet(table, name, line, constants, self._types)
+        else:
+            lines, records = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
+            if not (sends_tables and lines):
+                messages = chunks.as_chunk(list(records), reader, self.format, constants)
+                return _Chunk(Block(list(lines[:1]) * len(messages), messages), len(lines) - len(messages))
+            line, chunk = lines[0], chunks.chunk_of_text(records, name, lines, reader, constants, self._types)
+        if chunk.table is None:
+            return _Chunk(Block([line] * len(chunk.ids), chunk.failures), 0, chunk.ids)
+        messages = [self._payload_of(chunk.table, is_unencoded), *chunk.failures]
+        return _Chunk(Block([line] * len(messages), messages), max(0, len(chunk.table) - 1), chunk.ids)
+
+    def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int) -> Any:
+        if self.has_new_chunks:
+            return reader.read_chunk(chunk_rows, chunks.CHUNK_BYTES)
+        count = len(self._read_records(chunk_rows, BATCH_BYTES).lines)
+        return reader.last_rows(count) if count else None
+
+    def _payload_of(self, table: Any, is_unencoded: bool) -> bytes:
+        # Only its encoding shows whether a large table exceeds the limit, as it would in an ordinary job.
+        if is_unencoded and len(payload := UnencodedTable.of(table)) < self._request.max_payload_bytes // 2:
+            return payload
+        return encode_table(table)
 
     def _read_records(self, count: int, max_bytes: int) -> Block:
         lines: list[int] = []
@@ -232,7 +312,7 @@ class RangeReader:
 
     def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:
         """Replace each record that the function cannot receive with the reason."""
-        if isinstance(records, ColumnRows):
+        if isinstance(records, ColumnRows) or isinstance(records[0], UnencodedTable):
             return records
         payloads, _, reasons = check_payloads(records, self._request.max_payload_bytes, self._types)
         checked = list[bytes | Unreadable](payloads)

@@ -51,7 +51,9 @@ class RowMessages:
         sequences = range(self._next_sequence, self._next_sequence + len(payloads))
         self._next_sequence = sequences.stop
         metadata: Any
-        if origins is not None:
+        if rows.ids:
+            metadata = _metadata_by_id(rows, sequences, origins or list(map(Origin, range(len(payloads)))))
+        elif origins is not None:
             metadata = _metadata_by_origin(rows, sequences, origins)
         elif not isinstance(rows.lines, range):
             metadata = _metadata_by_line(rows, sequences, rows.lines)
@@ -89,11 +91,21 @@ def _metadata_by_line(rows: Rows, sequences: range, lines: Sequence[int]) -> dic
 def _metadata_by_origin(rows: Rows, sequences: range, origins: list[Origin]) -> dict[int, bytes]:
     lines = [rows.lines[origin.row_index] for origin in origins]
     metadata = _metadata_by_line(rows, sequences, lines)
-    for sequence, line, origin in zip(sequences, lines, origins, strict=True):
+    for sequence, origin in zip(sequences, origins, strict=True):
         if origin.part is not None:
-            record = encode_record(Record(file=rows.file, line=line or None), sequence)
-            metadata[sequence] = encode_metadata(id=f"{rows.id_of(origin.row_index)}#{origin.part}", record=record)
+            metadata[sequence] = _encode_with_id(rows, sequence, origin)
     return metadata
+
+
+def _metadata_by_id(rows: Rows, sequences: range, origins: list[Origin]) -> dict[int, bytes]:
+    pairs = zip(sequences, origins, strict=True)
+    return {sequence: _encode_with_id(rows, sequence, origin) for sequence, origin in pairs}
+
+
+def _encode_with_id(rows: Rows, sequence: int, origin: Origin) -> bytes:
+    id = rows.id_of(origin.row_index)
+    record = encode_record(Record(file=rows.file, line=rows.lines[origin.row_index] or None), sequence)
+    return encode_metadata(id=id if origin.part is None else f"{id}#{origin.part}", record=record)
 
 
 @dataclass(slots=True)

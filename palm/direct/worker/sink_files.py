@@ -186,7 +186,7 @@ class SinkFiles:
 
         partitions: list[Any] = []
         if self._partitioner is None:
-            tables = tables_of(output)
+            tables = tables_of(output, are_own=self._types.returns_tables())
         else:
             tables, partitions = split_results(self._partitioner, output)
         if tables:
