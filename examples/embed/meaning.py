@@ -1,10 +1,11 @@
 """Text embeddings from a pretrained model. Texts with similar meanings get similar vectors.
 
-pip install sentence-transformers
-palm run examples/embed/meaning.py --workers 2
+pip install sentence-transformers pyarrow duckdb
+palm run examples/embed/meaning.py --workers 2 --allow-files .
 """
 
 import numpy
+import pyarrow
 
 import palm
 from palm import RegisteredServer, run_server
@@ -25,6 +26,10 @@ class Meaning(RegisteredServer):
     def vector(self, texts: list[str]) -> numpy.ndarray:  # one row per text
         return self.model.encode(texts)
 
+    def embed(self, table: pyarrow.Table) -> pyarrow.Table:  # a chunk of a file, with the column "text"
+        vectors = self.model.encode(table["text"].to_pylist())
+        return table.append_column("vector", pyarrow.FixedSizeListArray.from_arrays(vectors.ravel(), vectors.shape[1]))
+
 
 if __name__ == "__main__":
-    run_server(Meaning, "meaning", ["vector"])
+    run_server(Meaning, "meaning", ["vector", "embed"])
