@@ -6,6 +6,7 @@ Import this module only after `import_pyarrow` has succeeded.
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import starmap
 from typing import Any, Iterator, NamedTuple, Sequence
 
 import pyarrow.compute
@@ -38,7 +39,7 @@ def split_table(partitioner: Partitioner, table: Any) -> PartitionedTable:
         numbers = [divmod(number, len(values)) for number in pairs.dictionary.to_pylist()]
         indexes, keys = pairs.indices, [(*keys[earlier], values[own]) for earlier, own in numbers]
     # None and the empty string share a folder, so the names are encoded once more.
-    names = encode_partitions(list(map(partitioner.partition_of, keys)))
+    names = encode_partitions(list(starmap(partitioner.partition_of, keys)))
     return PartitionedTable(rest, names.take(indexes))
 
 

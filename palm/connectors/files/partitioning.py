@@ -12,7 +12,7 @@ from collections import defaultdict
 from datetime import date
 from functools import lru_cache
 from operator import methodcaller
-from typing import Any, Iterable, NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -64,6 +64,8 @@ class Partitioner:
         self._format = format
         pattern = location.root + location.pattern
         self._free_bytes = _MAX_PATH_BYTES - len(pattern.encode(errors="replace")) - _ID_BYTES * pattern.count("{id}")
+        self.partition_of = lru_cache(MANY_PARTITIONS, typed=True)(self._partition_of)
+        """Returns the folders for a value of each column, with a slash after each. Every batch repeats the values."""
 
     def split_lines(self, lines: bytes, types: ColumnType) -> PartitionedLines:
         """Split JSON Lines from `encode_lines`. The values of the other columns keep their exact text."""
@@ -76,11 +78,10 @@ class Partitioner:
             self.check_other_columns(0)
         keys = list(zip(*cells, strict=True))
         column_types = [types.get(column) if isinstance(types, dict) else None for column in self.columns]
-        partitions = {key: self.partition_of(map(_value_of, key, column_types)) for key in dict.fromkeys(keys)}
+        partitions = {key: self.partition_of(*map(_value_of, key, column_types)) for key in dict.fromkeys(keys)}
         return PartitionedLines(_encode_rows(rows), list(map(partitions.__getitem__, keys)))
 
-    def partition_of(self, values: Iterable[Any]) -> str:
-        """Return the folders for a value of each column, with a slash after each."""
+    def _partition_of(self, *values: Any) -> str:
         partition = "".join(map(_folder_of, self.columns, values))
         if len(partition.encode()) > self._free_bytes:
             raise ResultRejected(f"the partition {partition!r:.80} is too long for a path of {_MAX_PATH_BYTES} bytes")
@@ -145,6 +146,8 @@ def _value_of(cell: bytes, column_type: ColumnType) -> Any:
         value = msgspec.json.decode(cell)
     except ValueError:  # a number that no float holds, or half of a surrogate pair
         return cell
+    if isinstance(value, list | dict):  # neither is a partition's value, nor a key for the cache
+        return cell
     kind = kind_of(column_type)
     if not isinstance(value, str) or kind in ("date32", "uuid"):
         return value
@@ -153,7 +156,6 @@ def _value_of(cell: bytes, column_type: ColumnType) -> Any:
     return value if is_cut else typed_value(value, column_type)
 
 
-@lru_cache(maxsize=MANY_PARTITIONS, typed=True)
 def _checked_folder(column: str, text: str) -> str:
     folder = f"{escape(column)}={escape(text) or NULL_FOLDER}"  # Spark cannot read a folder without a value
     if len(folder.encode()) > _MAX_FOLDER_BYTES:
