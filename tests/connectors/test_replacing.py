@@ -14,7 +14,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from palm import Client, ConnectorError, Files, Kafka, Merge, RegisteredServer
 from palm.errors import BadRequest, ResultRejected
-from palm.named_jobs.connector import Output
+from palm.named_jobs.connector import JobContext, Output
 from palm.testing import Simulation
 
 
@@ -166,7 +166,8 @@ def test_only_names_with_the_shape_of_an_id_are_deleted(client: Client, out: Pat
     load(client, "job", numbers(1), out, replace=True)
     left = {str(path.relative_to(out)) for path in out.rglob("*.*") if path.is_file() and not path.stat().st_size}
     assert left == {*OTHER_NAMES, *UNSEEN_NAMES}
-    assert len(warnings_with(f"leaves {len(OTHER_NAMES)} data files in {out},", caplog)) == 1
+    [warning] = warnings_with(f"leaves data files in {out},", caplog)
+    assert f"({len(OTHER_NAMES)} in all)" in warning
 
 
 @pytest.mark.parametrize(
@@ -191,6 +192,10 @@ def test_a_single_file_is_kept_by_a_job_that_has_read_nothing(client: Client, ou
 def test_replace_is_refused_for_whole_files_and_for_an_endless_source(client: Client, out: Path) -> None:
     with pytest.raises(BadRequest, match="a file for each result"):
         load(client, "whole", numbers(1), out, "{id}.png", replace=True)
+    stream = Merge(old=[], new=Kafka("127.0.0.1:1", "orders"))
+    context = JobContext("job", "0a1b2c3d", None, is_sink=True, source=stream)
+    with pytest.raises(BadRequest, match="its source never ends"):
+        Files(out / "{id}.jsonl", replace=True).open(context)
     topic = Kafka("127.0.0.1:1", "orders", follow=False)
     with pytest.raises(BadRequest, match="delete each other's output"):
         topic.run_partitions(client, "job", "rows.copy", into=Files(out / "{id}.jsonl", replace=True))
@@ -213,6 +218,28 @@ def test_new_partitions_get_the_schema_of_those_that_stay(client: Client, out: P
     assert warnings_with("lack the column 'more'", caplog)
 
 
+@pytest.mark.parametrize("file", ["{id}.csv", "{id}.csv.gz", "{id}.csv.zip"])
+def test_a_header_that_differs_from_the_partitions_that_stay_is_reported(client: Client, out, file, caplog) -> None:
+    load(client, "first", numbers(1, day=1) + numbers(2, day=2), out, file, partition_by="day")
+    load(client, "same", numbers(3, day=1), out, file, partition_by="day", replace=True)
+    assert not caplog.messages
+    load(client, "other", numbers(4, day=1, more=0), out, file, partition_by="day", replace=True)
+    assert warnings_with("have the header 'n,more', but its other partitions have 'n'", caplog)
+
+
+@pytest.mark.parametrize("direct", [False, True])
+@pytest.mark.parametrize("suffix", ["parquet", "parquet.gz"])
+def test_hidden_files_are_written_again_for_a_new_schema(sim: Simulation, suffix: str, direct: bool) -> None:
+    sim.serve(Rows, name="rows", allow_files=[sim.folder])
+    client, out = sim.client(), sim.folder / "out"
+    for name, lines in ("a", '{"day": 1, "x": 0.5}\n{"day": 2, "x": 0.5}\n'), ("b", '{"day": 2, "x": 1}\n'):
+        (source := sim.folder / f"{name}.jsonl").write_text(lines)
+        sink = Files(out / f"{{id}}.{suffix}", replace=True, partition_by="day")
+        client.run(name, Files(source), "rows.copy", into=sink, direct=direct)
+    read = client.run("read", Files(out), "rows.copy").outcomes()
+    assert [outcome.payload for outcome in read] == [b'{"x":0.5,"day":1}', b'{"x":1.0,"day":2}']
+
+
 # -- without the option -----------------------------------------------------------------------------------------------
 
 
@@ -224,7 +251,7 @@ def test_a_new_job_warns_once_of_another_jobs_files(client: Client, server: Rows
     client.named_jobs.retry("second")
     load(client, "second", rows, out)
     [warning] = warnings_with("replace=True would delete them", caplog)
-    assert warning.startswith(f"{out} has 1 files of another job") and numbers_in(out) == [1, 2, 3]
+    assert warning.startswith(f"{out} has files of another job") and numbers_in(out) == [1, 2, 3]
 
 
 def test_a_partitioned_job_warns_only_of_the_partitions_that_it_writes(client: Client, out: Path, caplog) -> None:

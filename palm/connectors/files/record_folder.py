@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.folder_layout import FolderLayout, has_file_id
@@ -169,6 +170,24 @@ class RecordFolder:
             from palm.connectors.files.kept_schema import match_kept_schema  # imports pyarrow
 
             match_kept_schema(self._location, self._scratch, staged, kept)
+        elif self._format == "csv" and staged and kept:
+            self._compare_headers(staged[0], kept[0])
+
+    def _compare_headers(self, new: str, old: str) -> None:
+        from fsspec.core import OpenFile
+
+        location, headers = self._location, []
+        compression = split_compression(location.pattern)[1]  # the name of a staged file does not show it
+        for name in new, old:
+            with suppress(FileNotFoundError), OpenFile(location.fs, location.root + name, "rb", compression) as file:
+                headers.append(file.readline().decode(errors="replace").rstrip())
+        if len(set(headers)) > 1:
+            _LOG.warning(
+                "the new files of %s have the header %.200r, but its other partitions have %.200r: read the folder "
+                "with an option that merges schemas, such as DuckDB's union_by_name",
+                location.url,
+                *headers,
+            )
 
     # -- the files of other jobs --------------------------------------------------------------------------------------
 
@@ -202,18 +221,16 @@ class RecordFolder:
         repeated = [name for name in replaceable if not self._columns or layout.partition_of(name) in own]
         if repeated:
             _LOG.warning(
-                "%s has %d files of another job, such as %r, and readers of the folder will get their rows too: "
+                "%s has files of another job, such as %r, and readers of the folder will get their rows too: "
                 "a job with replace=True would delete them",
                 layout.folder_url,
-                len(repeated),
                 repeated[0],
             )
         elif different := sorted(set(others).difference(replaceable)):
             _LOG.warning(
-                "%s has %d files of another job, such as %r, and readers of the folder may get their rows too: "
+                "%s has files of another job, such as %r, and readers of the folder may get their rows too: "
                 "replace=True would delete them only with that job's path and partition_by",
                 layout.folder_url,
-                len(different),
                 different[0],
             )
         records.save({_HAS_LOOKED: b"1"})

@@ -95,11 +95,11 @@ class Replacement:
         self._records.save({_OLD: _pack(name for name in names if self._layout.is_job_file(name))})
         if others := [name for name in names if not self._layout.is_job_file(name)]:
             _LOG.warning(
-                "replace=True leaves %d data files in %s, such as %r, and readers of the folder will get their rows "
-                "too: it deletes only files that a PALM job has written with the same path and partition_by",
-                len(others),
+                "replace=True leaves data files in %s, such as %r (%d in all), and readers of the folder will get "
+                "their rows too: it deletes only files that a PALM job has written with the same path and partition_by",
                 self._layout.folder_url,
                 others[0],
+                len(others),
             )
 
     def _reason_to_keep(self, *, has_results: bool) -> str:
@@ -154,7 +154,7 @@ class Replacement:
 
     def _lost_error(self, names: Sequence[str]) -> ConnectorError:
         return ConnectorError(
-            f"{len(names)} new files of {self._location.url}, such as {names[0]!r}, were removed from the hidden "
+            f"new files of {self._location.url}, such as {names[0]!r}, were removed from the hidden "
             f"directory {self._scratch}, so the old output stays: start a new job with replace=True"
         )
 
