@@ -104,6 +104,7 @@ def is_ambiguous(path, types, index, error):
     return False
 
 
+@pytest.mark.representative
 @generated(300)
 @given(csv_files())
 def test_a_csv_row_is_read_as_before_or_corrected_or_ambiguous(call_released, tmp_path, file):
