@@ -18,6 +18,8 @@ NAMES = (
     *("keyed_totals", "keyed_million", "keyed_memory", "sessions", "timers_memory"),
     *("csv_job", "file_memory", "pydantic_models"),
     *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
+    *("direct_reads", "file_night", "file_partitions", "partition_memory"),
+    *("table_wide", "table_vectors", "table_ordinary", "table_memory", "float_lists"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
@@ -31,7 +33,15 @@ NAMES = (
 
 ROUNDS = 5
 SLOW = (
-    *("word_count_keys", "keyed_million", "direct_keys", "direct_scale", "direct_slow"),
+    *(
+        "word_count_keys",
+        "keyed_million",
+        "direct_keys",
+        "direct_scale",
+        "direct_slow",
+        "direct_reads",
+        "table_ordinary",
+    ),
     *("shared_server", "scale_out", "overload", "sick_worker"),
 )
 """The benchmarks that have one round by default, because it takes most of a minute."""
