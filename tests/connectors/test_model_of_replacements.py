@@ -141,6 +141,8 @@ def test_a_crash_at_any_step_is_repaired_by_the_next_run(
         for action in write, job.finish:
             if job.is_killed_in(action, steps):
                 was_killed = True
+                # Limit in docs/nightly-jobs.md: "Readers can see both versions for that moment, and after a crash in
+                # that moment until you run the job again."
                 assert folder.rows() >= old.keys() or folder.rows() >= kept | job.rows.keys()
                 job.open()
                 action()
@@ -179,14 +181,21 @@ def test_jobs_that_overlap_delete_only_what_they_found_at_their_start(process: P
                     reach("a later run")
 
         def survive(job: Job, action: Callable[[], None]) -> Iterator[None]:
-            while job.is_killed_in(action, rng.choice([None, rng.randrange(25)])):
+            while is_stopped_in(job, action):
                 reach("a crash")
                 interrupted.add(job)
                 yield
-                while job.is_killed_in(job.open, rng.choice([None, rng.randrange(25)])):
+                while is_stopped_in(job, job.open):
                     yield
                 interrupted.discard(job)
             yield
+
+        def is_stopped_in(job: Job, action: Callable[[], None]) -> bool:
+            try:
+                return job.is_killed_in(action, rng.choice([None, rng.randrange(25)]))
+            except ConnectorError:  # a job that has replaced this one's files has yet to delete the older ones
+                assert interrupted - {job}
+                return True
 
         runs, seen = list(map(run, jobs)), set[int]()
         while runs:
@@ -195,15 +204,14 @@ def test_jobs_that_overlap_delete_only_what_they_found_at_their_start(process: P
                 next(runs[index])
             except StopIteration:
                 del runs[index]
-            except ConnectorError:  # a job that has replaced this one's files has yet to delete the older ones
-                assert interrupted
-                return
             seen |= (rows := folder.rows())
             assert seen - rows <= deletable
         written = {number: day for job in jobs for number, day in job.rows.items()}
         assert folder.rows() == written.keys() - deletable
         assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
         if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
+            # Limit in docs/nightly-jobs.md: "Later runs and retries of a job keep its own files and those of later
+            # jobs, so two jobs that replace a folder at the same time may leave both outputs."
             reach("both outputs stay")
 
     check()
@@ -263,6 +271,8 @@ def test_each_request_of_a_replacement_on_s3_fails_in_turn(s3, client: Client) -
         rows = [{"day": "a/b", "n": 4}, {"day": "[2]", "n": 5}]
         with suppress(ConnectorError):
             load("new", folder, rows)
+        # Limit in docs/nightly-jobs.md: "Readers can see both versions for that moment, and after a crash in
+        # that moment until you run the job again."
         assert rows_in(folder) >= old or rows_in(folder) >= new
         s3.refusal = lambda request: None
         load("new", folder, rows)
