@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 
 import pytest
 
+import palm
 from palm import Files
 from palm.runtime.client.observer import observe
 from tests.connectors.direct_servers import DROPPED, Shop
 from tests.direct.test_direct_jobs import write_orders
+
+
+class Busy(palm.RegisteredServer):
+    def slow(self, message: bytes) -> None:
+        time.sleep(1)
+
+    def quick(self, row: dict) -> None:
+        pass
 
 
 def watch(sim, route, at_s):
@@ -43,6 +53,16 @@ def test_healthy_job_shows_its_function_and_rows(sim, function):
     assert counts.name == function and counts.ended >= 150
     assert not re.search(r"\b_split", repr(seen))
     assert (counts.took_us - counts.ran_us) / counts.ended < 200_000
+
+
+def test_quick_rows_keep_their_share_of_an_instance_that_is_busy_with_slow_calls(sim):
+    """Blocks are small only if their own function is slow."""
+    sim.serve(Busy, name="busy", allow_files=[sim.folder], service_s=0)
+    source = write_orders(sim.folder / "in.csv", 300)
+    caller = sim.client()
+    caller.submit(caller.job([b""] * 400, "busy.slow"))
+    sim.client().run("job", source, "busy.quick", direct=True)
+    assert sim.now < 60
 
 
 def test_job_whose_worker_never_answers_counts_as_stalled(sim):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Callable
+from palm.runtime.user_code.function_stats import FunctionStats
 
 BLOCK_NS = 200_000_000
 """How long the function should take for a block. Its rows wait in the instance's queue for up to this long."""
@@ -12,27 +12,25 @@ MAX_GROWTH = 8
 
 
 class BlockSize:
-    """Follows the function's speed, which shows in the time from one read to the next.
+    """Follows the time that a function spends on each row. `min_rows` keep the function busy.
 
-    `min_rows` keep the function busy, and `now` returns the time in nanoseconds.
+    The time from one block to the next would include the wait behind other messages. On a busy instance, the blocks
+    would then shrink to one row for each turn.
     """
 
-    def __init__(self, min_rows: int, now: Callable[[], int]) -> None:
+    def __init__(self, min_rows: int, stats: FunctionStats) -> None:
         self._min_rows = min_rows
-        self._now = now
+        self._stats = stats
         self._rows = min_rows
-        self._read_rows = 0
-        self._read_at = 0
+        self._seen_count = stats.count
+        self._seen_run_time_ns = stats.run_time_ns
 
     def next_rows(self, max_rows: int) -> int:
-        if self._read_rows:
-            elapsed_ns = max(1, self._now() - self._read_at)
-            suitable_rows = self._read_rows * BLOCK_NS // elapsed_ns
+        ended = self._stats.count - self._seen_count
+        if ended:
+            run_time_ns = self._stats.run_time_ns - self._seen_run_time_ns
+            self._seen_count += ended
+            self._seen_run_time_ns += run_time_ns
+            suitable_rows = self._min_rows * ended * BLOCK_NS // max(1, run_time_ns)
             self._rows = max(self._min_rows, min(suitable_rows, MAX_GROWTH * self._rows, max_rows))
-            self._read_rows = 0
         return min(self._rows, max_rows)
-
-    def record(self, rows: int) -> None:
-        """Note that a block has been read."""
-        self._read_rows = rows
-        self._read_at = self._now()

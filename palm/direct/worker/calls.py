@@ -71,7 +71,7 @@ class Calls:
         self._signal = signal
         self._is_closed = False
         self._enough_rows = [_enough_rows_for(instance, function) for function in functions]
-        self.block_size = BlockSize(max(self._enough_rows), instance.host.now)
+        self.block_size = BlockSize(max(self._enough_rows), instance.invoker.stats_of[functions[0]])
         self._running: dict[int, _Running] = {}
         """The blocks in the scheduler, by `Invoke.invoke_id`."""
 

@@ -172,8 +172,6 @@ class RangeReader:
             last_line = block.lines[-1]
             offsets = self._offset_of(mark), self._offset_of(self.reader.tell() or mark)
             lines, records = _without_lines(self._within_range(block), done)
-            if lines and block_size is not None:
-                block_size.record(len(lines))
             if lines:
                 records, stored_mark = self._checked(records), self.stored_mark(mark)
                 rows = Rows(self.range, lines, records, id_prefix, stored_mark, offsets, self.runs_to_end)
