@@ -38,6 +38,8 @@ class Target(Struct, frozen=True):
     spreadsheet: bool
     schema: bytes | None
     partition_by: tuple[str, ...] = ()
+    accepts_tables: bool = False
+    """Whether the client can add returned tables to Parquet files. That of release 0.7.0 cannot."""
 
 
 class SpellingCounts(Struct, frozen=True):

@@ -102,6 +102,7 @@ def _target_for(opened: _OpenSink) -> Target:
         spreadsheet=spreadsheet,
         schema=opened.schema,
         partition_by=FilesInternals(opened.files).write_options.partition_by,
+        accepts_tables=True,
     )
 
 

@@ -112,7 +112,8 @@ class Outputs:
         payload = record.raw if isinstance(record, Unreadable) else record
         if isinstance(payload, UnencodedTable):  # a retry is an ordinary message
             payload = encode_table(payload.table)
-        identity = rows.id_of(index), rows.file or None, rows.lines[index] or None
+        is_left_out_of_chunk = rows.is_chunk and isinstance(record, Unreadable)  # the line is the chunk's
+        identity = rows.id_of(index), rows.file or None, None if is_left_out_of_chunk else rows.lines[index] or None
         if isinstance(cause, Unreadable):
             row = FailedRow(*identity, payload, unreadable=escape_for_storage(cause.reason))
         elif isinstance(cause, Failed):

@@ -62,6 +62,7 @@ class Rows:
     offsets: tuple[int, int]
     runs_to_end: bool
     result_cells: list[Any] = field(default_factory=list)
+    is_chunk: bool = False
     ids: Sequence[str] = ()
     bundled_rows: int = 0
     is_placeholder: bool = False
@@ -175,7 +176,7 @@ class RangeReader:
             if lines:
                 records, stored_mark = self._checked(records), self.stored_mark(mark)
                 rows = Rows(self.range, lines, records, id_prefix, stored_mark, offsets, self.runs_to_end)
-                rows.ids, rows.bundled_rows = ids, bundled_rows
+                rows.is_chunk, rows.ids, rows.bundled_rows = bool(self.chunk_rows), ids, bundled_rows
                 yield rows
             if self._has_passed_stop(block):
                 return

@@ -184,6 +184,8 @@ class SinkFiles:
         from palm.connectors.files.partition_tables import split_results  # imports pyarrow
         from palm.connectors.files.table_schema import fit_tables
 
+        if not self.target.accepts_tables:
+            raise ResultRejected("a Parquet file can hold a table or an array only with a client after 0.7.0")
         partitions: list[Any] = []
         if self._partitioner is None:
             tables = tables_of(output, are_own=self._types.returns_tables())
