@@ -75,11 +75,16 @@ def table_codec(kind: type) -> ValueCodec:
             raise BadPayload(_PARQUET_ADVICE)
         try:
             table = payload.table if type(payload) is UnencodedTable else _read_checked(arrow, payload)
-            return table if kind is arrow.Table else _to_frame(table)
         except BadPayload:
             raise
-        except Exception as error:  # bad metadata can make pandas raise anything
+        except Exception as error:  # pyarrow has many exceptions for bad input
             raise BadPayload(f"the payload is not an Arrow IPC stream: {type(error).__name__}: {error}") from error
+        try:
+            return table if kind is arrow.Table else _to_frame(table)
+        except Exception as error:  # bad metadata can make pandas raise anything
+            raise BadPayload(
+                f"pandas cannot hold the table ({type(error).__name__}: {error}): use the hint pyarrow.Table"
+            ) from error
 
     return ValueCodec(kind.__name__, decode, encode)
 
@@ -131,7 +136,9 @@ def _to_table(arrow: Any, frame: Any) -> Any:
     except (arrow.ArrowException, OverflowError) as error:
         # Arrow's first argument quotes the value, and its second names the column.
         reason = error.args[1] if len(error.args) > 1 else type(error).__name__
-        raise TypeError(f"Arrow cannot represent this DataFrame: {reason}") from None
+        raise TypeError(
+            f"Arrow cannot represent this DataFrame: {reason}; convert it, or use the hint pyarrow.Table"
+        ) from None
     if not restored.columns.equals(frame.columns) and len(frame.columns):
         raise ValueError("Arrow would change the column names: make them all strings")
     if not restored.index.equals(frame.index):
@@ -139,7 +146,9 @@ def _to_table(arrow: Any, frame: Any) -> Any:
     for index, name in enumerate(frame.columns):
         before, after = frame.iloc[:, index], restored.iloc[:, index]
         if not (index in vectors or after.equals(before) or _has_same_items(before, after)):
-            raise ValueError(f"Arrow would change column {name!r}: give all of its values one type")
+            raise ValueError(
+                f"Arrow would change column {name!r}: give all of its values one type, or use the hint pyarrow.Table"
+            )
     return table
 
 

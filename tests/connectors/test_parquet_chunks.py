@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -25,6 +26,10 @@ def ids_in(payloads: list[bytes]) -> list[list[int]]:
     return [pq.ParquetFile(io.BytesIO(payload)).read(["id"])["id"].to_pylist() for payload in payloads]
 
 
+def sizes_in(batch: Any) -> list[int]:
+    return list(row_sizes(zip(batch.schema.names, batch.columns, strict=True)).to_pylist())
+
+
 @settings(max_examples=15)
 @given(cut=st.integers(0, 12))
 def test_size_and_checksum_do_not_depend_on_batches(cut: int) -> None:
@@ -32,13 +37,13 @@ def test_size_and_checksum_do_not_depend_on_batches(cut: int) -> None:
     first, rest = whole.slice(0, cut), whole.slice(cut)
     assert checksum_of(rest, checksum_of(first, 0)) == checksum_of(whole, 0)
     [batch] = whole.to_batches()
-    pieces = [row_sizes(piece.columns).to_pylist() for piece in (batch.slice(0, cut), batch.slice(cut))]
-    assert pieces[0] + pieces[1] == row_sizes(batch.columns).to_pylist()
+    pieces = [sizes_in(piece) for piece in (batch.slice(0, cut), batch.slice(cut))]
+    assert pieces[0] + pieces[1] == sizes_in(batch)
 
 
 def test_nested_values_count_with_their_bytes() -> None:
     column = pa.array([[{"a": "xy", "b": [1, 2, 3]}, {"a": "z", "b": None}], None, [], [{"a": "", "b": [1]}]])
-    assert row_sizes([column, pa.array([1] * 4, pa.int16())]).to_pylist() == [2 + 3 + 24, 2, 2, 2 + 8]
+    assert sizes_in(pa.record_batch({"x": column, "y": pa.array([1] * 4, pa.int16())})) == [2 + 3 + 24, 2, 2, 2 + 8]
 
 
 def test_every_column_counts_in_the_checksum() -> None:
@@ -67,6 +72,15 @@ def test_chunks_do_not_depend_on_row_groups_or_restarts(
 def test_a_chunk_ends_at_about_four_megabytes(tmp_path: Path) -> None:
     pq.write_table(pa.table({"id": range(10), "text": ["x" * 2**20] * 10}), tmp_path / "a.parquet")
     assert list(map(len, ids_in(read(Files(tmp_path / "a.parquet", chunk=100))[0]))) == [4, 4, 2]
+
+
+@pytest.mark.parametrize("cell", [pa.scalar(1, pa.int8()), pa.scalar([0.1] * 8, pa.list_(pa.float32()))])
+def test_a_chunk_for_bytes_has_about_as_many_rows_as_fit_in_json(tmp_path: Path, cell: Any) -> None:
+    """A function may turn its chunk into JSON, which must stay below the limit for a result."""
+    table = pa.table({"id": range(20_000)} | {f"has_feature_{n}": pa.repeat(cell, 20_000) for n in range(25)})
+    pq.write_table(table, tmp_path / "a.parquet")
+    [ids] = ids_in(read(Files(tmp_path / "a.parquet", chunk=20_000), batches=1)[0])
+    assert 0.75 < len(ids) * len(msgspec.json.encode(table[:1].to_pylist())) / chunks.CHUNK_BYTES < 1.25
 
 
 def test_a_large_dictionary_is_neither_counted_nor_sent_whole(tmp_path: Path) -> None:

@@ -7,8 +7,10 @@ from contextlib import suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from itertools import product
+from random import Random
 from typing import Any
 
+import pandas
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -17,6 +19,7 @@ from palm.connectors.files.parquet_writer import write_tables
 from palm.connectors.files.result_tables import tables_in
 from palm.connectors.files.table_schema import fit_tables
 from palm.errors import ResultRejected
+from palm.payloads.codecs import encode_value
 from palm.payloads.table_codec import encode_table
 
 NAN = float("nan")
@@ -101,6 +104,50 @@ def test_a_required_column_may_get_nulls_later() -> None:
 def test_a_table_that_parquet_cannot_hold_is_rejected(table: Any, reason: str) -> None:
     with pytest.raises(ResultRejected, match=reason):
         fit_tables(None, list(tables_in([encode_table(table)])))
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("step", "groups"), [(0, 1), (100, 3)])
+def test_categories_never_outgrow_their_indexes(step: int, groups: int, is_nested: bool) -> None:
+    texts = [[str(first + number) for number in range(100)] for first in (0, step, 2 * step)]
+    columns = [pa.array(some, pa.dictionary(pa.int8(), pa.string())) for some in texts]
+    if is_nested:
+        columns = [pa.ListArray.from_arrays([0, 100], column) for column in columns]
+    table = pa.table({"x": pa.chunked_array(columns)})
+    write_tables(file := io.BytesIO(), table.schema, [table])
+    written = pq.read_table(file)
+    assert (written.schema.types, written.to_pylist()) == (table.schema.types, table.to_pylist())
+    assert is_nested or pq.ParquetFile(file).num_row_groups == groups
+
+
+@pytest.mark.parametrize(
+    ("first", "later"),
+    [
+        (pandas.Categorical(["a"]), pandas.Categorical(list(map(str, range(200))))),
+        ([Decimal("1.50")], [Decimal("1234.56")]),
+        ([[Decimal("1.50")]], [[Decimal("1234.56")]]),
+        ([NAN], ["text"]),
+    ],
+)
+def test_the_values_of_one_frame_do_not_narrow_a_type(first: Any, later: Any) -> None:
+    payloads = [encode_value(pandas.DataFrame({"x": column})) for column in (first, later)]
+    _, [_, table] = fit_tables(None, list(tables_in(payloads)))
+    assert table["x"].to_pylist() == list(later)
+
+
+def test_only_numbers_that_rarely_repeat_lose_their_dictionary() -> None:
+    rng, rows = Random(1), range(20_000)
+    columns = {
+        "id": rows,
+        "score": [rng.random() for _ in rows],
+        "vector": [[rng.random()] for _ in rows],
+        "customer": [number % 5000 for number in rows],
+        "price": [rng.randrange(10_000) / 100 for _ in rows],
+        "tags": [["a"] for _ in rows],
+    }
+    write_tables(file := io.BytesIO(), (table := pa.table(columns)).schema, [table])
+    group = pq.ParquetFile(file).metadata.row_group(0)
+    assert [group.column(index).has_dictionary_page for index in range(6)] == [False] * 3 + [True] * 3
 
 
 def test_small_tables_share_a_row_group() -> None:

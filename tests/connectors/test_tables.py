@@ -221,3 +221,22 @@ def test_tables_are_added_to_partitions_and_replace_them(run: Runner, client: Cl
     client.run("fix", Files(tmp_path / "corrected.parquet"), "tables.same", into=sink(replace=True), **run.keywords)
     assert contents_of(read_output(tmp_path / "out/day=1")) == contents_of(every_type(4))
     assert contents_of(read_output(tmp_path / "out/day=2")) == contents_of(every_type(2, 100))
+
+
+def test_floats_with_17_digits_stay_floats(run: Runner, tmp_path: Path) -> None:
+    (tmp_path / "in.jsonl").write_text('{"id":1,"x":0.10000000000000001,"exact":1234567890123456.78}\n')
+    run(Files(tmp_path / "in.jsonl"), "tables.same", into=Files(tmp_path / "out.parquet"))
+    assert written(tmp_path, "out.parquet").to_pylist() == [
+        {"id": 1, "x": 0.1, "exact": Decimal("1234567890123456.78")}
+    ]
+
+
+@pytest.mark.parametrize("options", [{}, {"partition_by": "day"}])
+def test_files_may_have_different_categories(run: Runner, tmp_path: Path, options: dict[str, str]) -> None:
+    (tmp_path / "in").mkdir()
+    for first in (0, 100, 200):
+        ids = range(first, first + 100)
+        frame = pandas.DataFrame({"id": ids, "day": 1, "kind": pandas.Categorical(map(str, ids))})
+        frame.to_parquet(tmp_path / f"in/{first}.parquet")
+    run(Files(tmp_path / "in"), "tables.same", into=Files(tmp_path / "out/{id}.parquet", **options))
+    assert sorted(map(int, pq.read_table(tmp_path / "out")["kind"].to_pylist())) == list(range(300))

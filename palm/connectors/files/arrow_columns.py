@@ -266,11 +266,30 @@ def written_type(arrow_type: ArrowType) -> ArrowType:
     return _with_members(arrow_type, lambda member: written_type(member.type))
 
 
+def has_seconds(schema: Any) -> bool:
+    """Whether `written_type` or `with_milliseconds` may change a type of the schema. It is much faster than those."""
+    return str(_ZONE_UNKNOWN) in " ".join(map(str, schema.types))
+
+
 def with_milliseconds(arrow_type: ArrowType) -> ArrowType:
     """Replace timestamps in seconds, as Parquet would. In a stored schema, that unit means an unknown zone."""
     if arrow_type == _ZONE_UNKNOWN:
         return pyarrow.timestamp("ms")
     return _with_members(arrow_type, lambda member: with_milliseconds(member.type))
+
+
+def with_wide_indexes(arrow_type: ArrowType) -> ArrowType:
+    """Give dictionaries room for the values of other tables."""
+    if pyarrow.types.is_dictionary(arrow_type) and arrow_type.index_type.bit_width < 32:
+        return pyarrow.dictionary(pyarrow.int32(), arrow_type.value_type, arrow_type.ordered)
+    return _with_members(arrow_type, lambda member: with_wide_indexes(member.type))
+
+
+def with_wide_decimals(arrow_type: ArrowType) -> ArrowType:
+    """Give decimals room for the values of other tables."""
+    if pyarrow.types.is_decimal128(arrow_type):
+        return pyarrow.decimal128(_READABLE_DIGITS, arrow_type.scale)
+    return _with_members(arrow_type, lambda member: with_wide_decimals(member.type))
 
 
 def _is_list(arrow_type: ArrowType) -> bool:

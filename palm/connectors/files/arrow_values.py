@@ -18,10 +18,15 @@ _LARGE_ODD_NUMBER = 0x9E3779B97F4A7C15
 _BINARY = pyarrow.large_binary()
 
 
-def row_sizes(columns: Iterable[Any]) -> Any:
-    """Return about how many bytes each row takes: an array, or one number if all rows have the same size."""
+def row_sizes(columns: Iterable[tuple[str, Any]], *, as_json: bool = False) -> Any:
+    """Return about how many bytes each row of these named columns takes, in memory or as JSON: an array, or one number
+    if all rows have the same size.
+    """
     constant, varying = 0, []
-    for sizes in map(_value_sizes, columns):
+    for name, column in columns:
+        sizes = _value_sizes(column, as_json)
+        if as_json:
+            constant += len(name.encode()) + len('"":,')
         if isinstance(sizes, int):
             constant += sizes
         else:
@@ -29,23 +34,30 @@ def row_sizes(columns: Iterable[Any]) -> Any:
     return reduce(pyarrow.compute.add, varying, _number(constant)) if varying else constant
 
 
-def _value_sizes(array: Any) -> Any:
+def _value_sizes(array: Any, as_json: bool) -> Any:
     if _has_fixed_size(array.type):
-        return _width_of(array.type)
+        return _json_width_of(array.type) if as_json else _width_of(array.type)
     if types.is_dictionary(array.type):  # decoding it could take any amount of memory
         return _lengths(pyarrow.compute.binary_length(simplified(array.dictionary)).take(array.indices))
     array = simplified(array)
     if types.is_struct(array.type):
-        return row_sizes(array.flatten())
+        return row_sizes(zip([field.name for field in array.type], array.flatten(), strict=True), as_json=as_json)
     if _has_fixed_size(array.type):  # the storage of an extension type
-        return _width_of(array.type)
+        return _value_sizes(array, as_json)
     if not types.is_nested(array.type):
         return _lengths(pyarrow.compute.binary_length(array))
-    items = _value_sizes(array.flatten())
+    items, lengths = _value_sizes(array.flatten(), as_json), _lengths(pyarrow.compute.list_value_length(array))
     if isinstance(items, int):
-        return pyarrow.compute.multiply(_lengths(pyarrow.compute.list_value_length(array)), _number(items))
-    totals = _offsets_for(items).take(_offsets_for(_lengths(pyarrow.compute.list_value_length(array))))
+        return pyarrow.compute.multiply(lengths, _number(items))
+    totals = _offsets_for(items).take(_offsets_for(lengths))
     return pyarrow.compute.subtract(totals[1:], totals[:-1])
+
+
+def _json_width_of(arrow_type: Any) -> int:
+    """Return the usual length of a value's text."""
+    if types.is_floating(arrow_type) or types.is_temporal(arrow_type):
+        return 18
+    return max(3, _width_of(arrow_type))
 
 
 def _has_fixed_size(arrow_type: Any) -> bool:

@@ -76,7 +76,9 @@ class ParquetRows:
         from palm.connectors.files.parquet_chunks import ParquetChunks  # imports pyarrow
 
         if self._chunks is None:
-            self._chunks = ParquetChunks(self._batches(self._batch_rows(chunk_rows, size_bytes)))
+            # Functions that take bytes may rely on chunks being as small as when they were measured as JSON.
+            as_json = not self._job_types.takes_tables()
+            self._chunks = ParquetChunks(self._batches(self._batch_rows(chunk_rows, size_bytes)), as_json=as_json)
         count = chunk_rows - self._next_row % chunk_rows
         if stop_row is not None:
             count = min(count, stop_row - self._next_row)

@@ -18,9 +18,10 @@ _WHOLE_DICTIONARY_BYTES = 1 << 16
 
 
 class ParquetChunks:
-    """Takes chunks from the front of a sequence of record batches."""
+    """Takes chunks from the front of a sequence of record batches. `as_json` is as for `row_sizes`."""
 
-    def __init__(self, batches: Iterator[Any]) -> None:
+    def __init__(self, batches: Iterator[Any], *, as_json: bool) -> None:
+        self._as_json = as_json
         self._batches = filter(len, batches)
         self._batch: Any = None
         self._ends: Sequence[int] = ()
@@ -45,12 +46,12 @@ class ParquetChunks:
             self._batch = next(self._batches, None)
             if self._batch is None:
                 return False
-            self._ends, self._next_row = _ends_of(self._batch), 0
+            self._ends, self._next_row = _ends_of(self._batch, self._as_json), 0
         return True
 
 
-def _ends_of(batch: Any) -> Sequence[int]:
-    sizes = row_sizes(batch.columns)
+def _ends_of(batch: Any, as_json: bool) -> Sequence[int]:
+    sizes = row_sizes(zip(batch.schema.names, batch.columns, strict=True), as_json=as_json)
     if isinstance(sizes, int):
         return range(sizes, sizes * len(batch) + 1, sizes) if sizes else [0] * len(batch)
     return memoryview(pyarrow.compute.cumulative_sum(sizes).buffers()[1]).cast("q")[: len(batch)]

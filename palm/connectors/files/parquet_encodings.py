@@ -14,6 +14,8 @@ import pyarrow.compute
 from pyarrow import types
 
 _SAMPLE_VALUES = 4096
+_MAX_DISTINCT_SHARE = 0.98
+"""A sample has more distinct values if the column has over 100,000, which is about the most that a dictionary holds."""
 _PAGE_BYTES = 1 << 18
 """A page of this size stays in the processor's cache while it is compressed."""
 
@@ -23,7 +25,7 @@ def encoding_options(first_rows: Any) -> dict[str, Any]:
     if first_rows is None or len(first_rows) == 0:
         return {}
     columns = zip(first_rows.column_names, first_rows.columns, strict=True)
-    leaves = [leaf for name, column in columns for leaf in _leaves(name, column.slice(0, _SAMPLE_VALUES), False)]
+    leaves = [leaf for name, column in columns for leaf in _leaves(name, column, False)]
     return {
         "data_page_size": _PAGE_BYTES,
         "use_dictionary": [path for path, values, _ in leaves if _may_repeat(values)],
@@ -44,15 +46,18 @@ def _leaves(path: str, values: Any, is_item: bool) -> Iterator[tuple[str, Any, b
         for field, name in ((values.type.key_field, "key"), (values.type.item_field, "value")):
             yield from _leaves(f"{path}.key_value.{name}", pyarrow.chunked_array([], field.type), True)
     elif types.is_nested(values.type):
-        items = pyarrow.compute.list_flatten(values).slice(0, _SAMPLE_VALUES)
+        items = pyarrow.compute.list_flatten(values.slice(0, _SAMPLE_VALUES))
         yield from _leaves(f"{path}.list.element", items, True)
     else:
         yield path, values, is_item
 
 
 def _may_repeat(values: Any) -> bool:
-    """Whether a dictionary may make the file smaller. Texts are long, so it pays even if few of them repeat."""
-    if types.is_float16(values.type):
-        return False
-    is_number = types.is_integer(values.type) or types.is_floating(values.type) or types.is_timestamp(values.type)
-    return not is_number or 2 * pyarrow.compute.count_distinct(values).as_py() <= len(values)
+    """Whether a dictionary may make the file smaller. It does unless nearly all values differ."""
+    if types.is_float32(values.type) or types.is_float64(values.type):
+        sample = values.slice(0, _SAMPLE_VALUES)
+        return len(sample.unique()) <= _MAX_DISTINCT_SHARE * len(sample)
+    if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
+        is_ascending = pyarrow.compute.all(pyarrow.compute.less(values[:-1], values[1:])).as_py()  # as ids are
+        return not is_ascending or values.null_count > 0
+    return True

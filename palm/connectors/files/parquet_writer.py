@@ -7,7 +7,7 @@ import logging
 import re
 import zlib
 from itertools import chain
-from typing import Any, BinaryIO, Callable, Container, Iterable, Iterator, NamedTuple
+from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
@@ -18,6 +18,7 @@ from palm.connectors.files.line_batches import batches_of_lines, typed_batches
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import read_parquet
 from palm.connectors.files.parquet_encodings import encoding_options
+from palm.connectors.files.row_groups import row_groups
 from palm.connectors.files.table_schema import Schema as Schema
 from palm.connectors.files.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
 from palm.errors import ResultRejected
@@ -29,7 +30,6 @@ from palm.payloads.column_types import ColumnType
 Batches = Iterable[tuple[Rows, ColumnType]]
 """Batches of JSON rows, each with its column types."""
 
-_ROW_GROUP_ROWS, _ROW_GROUP_BYTES = 1 << 16, 16 << 20
 _DOUBTFUL_ZERO = re.compile(rb"-(?:0|(?<=[eE]-)\d{3,})\s*[,}]")
 """Matches -0 and numbers that may be too small for a float, which pyarrow's parser reads differently from Python."""
 
@@ -55,24 +55,12 @@ def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
 
 
 def write_tables(file: BinaryIO, schema: Schema, tables: Iterable[Any]) -> None:
-    groups = _row_groups(tables)
+    groups = row_groups(schema, tables)
     group = next(groups, None)
     with pyarrow.parquet.ParquetWriter(file, schema, **encoding_options(group)) as writer:
         while group is not None:
             writer.write_table(group)
             group = next(groups, None)
-
-
-def _row_groups(tables: Iterable[Any]) -> Iterator[Any]:
-    group, rows, size_bytes = [], 0, 0
-    for table in tables:
-        group.append(table)
-        rows, size_bytes = rows + len(table), size_bytes + table.nbytes
-        if size_bytes >= _ROW_GROUP_BYTES or rows >= _ROW_GROUP_ROWS:
-            yield pyarrow.concat_tables(group)
-            group, rows, size_bytes = [], 0, 0
-    if group:
-        yield pyarrow.concat_tables(group)
 
 
 class WrittenFiles(NamedTuple):

@@ -11,6 +11,7 @@ from typing import Any, Iterator, NamedTuple, Sequence
 
 import pyarrow.compute
 
+from palm.connectors.files.arrow_columns import with_wide_indexes
 from palm.connectors.files.parquet_writer import folder_tables
 from palm.connectors.files.partitioning import Partitioner
 from palm.connectors.files.result_tables import is_tabular, tables_in
@@ -30,6 +31,9 @@ def split_table(partitioner: Partitioner, table: Any) -> PartitionedTable:
     """Raises ResultRejected if any row has no partition."""
     columns = [_encoded_column(partitioner, table, name) for name in partitioner.columns]
     rest = table.drop_columns(partitioner.columns)
+    if any("dictionary" in str(arrow_type) for arrow_type in rest.schema.types):
+        # Grouping the rows of several tables unites their dictionaries.
+        rest = rest.cast(pyarrow.schema(field.with_type(with_wide_indexes(field.type)) for field in rest.schema))
     partitioner.check_other_columns(rest.num_columns)
     indexes, keys = columns[0].indices, [(value,) for value in _values_of(columns[0], partitioner.columns[0])]
     for name, column in zip(partitioner.columns[1:], columns[1:], strict=True):

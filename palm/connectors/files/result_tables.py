@@ -92,7 +92,7 @@ def _table_of_arrays(arrow: Any, payloads: list[bytes]) -> Any:
 
 def _without_notes(arrow: Any, table: Any) -> Any:
     """Drop an unnamed index, and the schema's metadata, which may describe the columns of the function's input."""
-    from palm.connectors.files.arrow_columns import with_milliseconds  # imports pyarrow
+    from palm.connectors.files.arrow_columns import has_seconds, with_milliseconds  # imports pyarrow
 
     try:
         notes = table.schema.pandas_metadata or {}
@@ -105,9 +105,24 @@ def _without_notes(arrow: Any, table: Any) -> Any:
                 table = table.append_column(str(index["name"]), arrow.array(values))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise BadPayload(f"its metadata for pandas is invalid: {error!r}") from error
-    table = table.drop_columns([name for name in table.column_names if name in unnamed and name in indexes])
+    if unnamed:
+        table = table.drop_columns([name for name in table.column_names if name in unnamed and name in indexes])
     if not table.num_columns or len(set(table.column_names)) < table.num_columns:
         raise BadPayload(f"its columns are {table.column_names!s:.200}: give it at least one, each with its own name")
-    schema = arrow.schema(field.with_type(with_milliseconds(field.type)) for field in table.schema)
-    table = table.replace_schema_metadata()
-    return table if schema == table.schema else table.cast(schema)
+    if notes:
+        table = _with_open_types(arrow, table)
+    if has_seconds(table.schema):
+        table = table.cast(arrow.schema(field.with_type(with_milliseconds(field.type)) for field in table.schema))
+    return table.replace_schema_metadata()
+
+
+def _with_open_types(arrow: Any, table: Any) -> Any:
+    """Undo the choices that pandas makes from the values of one frame, which the next frame may not fit."""
+    from palm.connectors.files.arrow_columns import with_wide_decimals, with_wide_indexes  # imports pyarrow
+
+    for index, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
+        if field.type == arrow.float64() and column.null_count == len(column):  # NaN stands for any missing value
+            table = table.set_column(index, field.name, arrow.nulls(len(column)))
+        elif (wide := with_wide_decimals(with_wide_indexes(field.type))) != field.type:
+            table = table.set_column(index, field.with_type(wide), column.cast(wide))
+    return table

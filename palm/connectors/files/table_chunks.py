@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import re
+from decimal import Decimal
 from typing import Any, Mapping, Sequence
 
+import msgspec
 import pyarrow.parquet
 
 from palm.connectors.files.arrow_columns import written_type
@@ -17,7 +20,8 @@ from palm.connectors.files.arrow_values import simplified
 from palm.connectors.files.line_batches import decode_typed_rows
 from palm.connectors.files.parquet_writer import choose_schema, table_of
 from palm.errors import ResultRejected
-from palm.payloads.column_types import ColumnType
+from palm.named_jobs.row_values import fits_float, has_long_number, is_printed_float
+from palm.payloads.column_types import ColumnType, scalars_in
 
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__")
 
@@ -40,7 +44,11 @@ def table_of_records(records: Sequence[bytes], types: Mapping[str, ColumnType]) 
     such form.
     """
     try:
-        rows = decode_typed_rows(b"\n".join(records), dict(types))
+        lines = b"\n".join(records)
+        if has_long_number(lines) and "decimal" not in scalars_in(dict(types)):
+            rows = _decode_printed_floats(lines)
+        else:
+            rows = decode_typed_rows(lines, dict(types))
         if set(map(type, rows)) != {dict}:
             raise ValueError("it is not a JSON object")
         schema = choose_schema([(rows, dict(types))], is_final=False)
@@ -48,6 +56,16 @@ def table_of_records(records: Sequence[bytes], types: Mapping[str, ColumnType]) 
         return table_of(schema, rows, dict(types))
     except (ResultRejected, RecursionError, pyarrow.ArrowException) as error:
         raise ValueError(str(error)) from error
+
+
+def _number_of(text: str) -> float | Decimal:
+    """Keep a float that C or R has printed with 17 digits, so that its column has one type in all chunks."""
+    number = float(text)
+    is_float = repr(number) == text or math.isfinite(number) and (fits_float(Decimal(text)) or is_printed_float(text))
+    return number if is_float else Decimal(text)
+
+
+_decode_printed_floats = msgspec.json.Decoder(float_hook=_number_of).decode_lines
 
 
 def for_arrow(table: Any) -> Any:

@@ -11,7 +11,7 @@ import pyarrow.compute
 import pyarrow.parquet
 from pyarrow import types
 
-from palm.connectors.files.arrow_columns import completed, written_type
+from palm.connectors.files.arrow_columns import completed, has_seconds, written_type
 from palm.connectors.files.arrow_values import simplified
 from palm.errors import ResultRejected
 
@@ -32,7 +32,7 @@ def fit_tables(stored: Schema | None, tables: list[Any]) -> tuple[Schema, list[A
     schema = _allowing_nulls(schema, tables)
     if stored is None or schema != stored:
         _check_writable(schema)
-    written = written_schema(schema)
+    written = written_schema(schema) if has_seconds(schema) else schema
     return schema, [cast_exactly(table, written) for table in tables]
 
 
