@@ -19,7 +19,10 @@ from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
-REMEDY = "run a new job with replace=True, because the old output stays otherwise"
+REMEDY = (
+    "run a new job with replace=True over all files whose rows are in the folder, or in the partitions that it writes, "
+    "because the old output stays otherwise"
+)
 
 MAX_NAMED_FILES = 3
 """How many files one warning names."""
