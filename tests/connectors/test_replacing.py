@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pyarrow.parquet
 import pytest
-from fsspec.implementations.local import LocalFileSystem
 
 from palm import Client, ConnectorError, Files, Kafka, Merge, RegisteredServer
 from palm.errors import BadRequest, ResultRejected
@@ -148,6 +149,8 @@ OTHER_NAMES = [
     "20261230-001.jsonl",
     "20261230-000000000001.jsonl",
     "20261230-202612301200.jsonl",
+    "9fceb02d-202612301200.jsonl",
+    "12345678-010203040506.jsonl",
     "3f2a9c1e-7b1d-4c2e-9a10-123456789012.jsonl",
     "3f2a9c1e-359733168000 (copy).jsonl",
     "3F2A9C1E-359733168000.jsonl",
@@ -240,6 +243,19 @@ def test_hidden_files_are_written_again_for_a_new_schema(sim: Simulation, suffix
     assert [outcome.payload for outcome in read] == [b'{"x":0.5,"day":1}', b'{"x":1.0,"day":2}']
 
 
+def test_a_later_run_keeps_the_schema_that_the_job_has_taken_from_old_files(client, server: Rows, out: Path) -> None:
+    load(
+        client, "old", [{"day": day, "x": 0.5, "note": "a"} for day in (1, 2)], out, "{id}.parquet", partition_by="day"
+    )
+    rows = [{"day": 1, "x": 1}, {"day": 2, "x": 2, "fails": True}]
+    for _ in range(2):
+        load(client, "new", rows, out, "{id}.parquet", partition_by="day", replace=True)
+        server.is_fixed = True
+        client.named_jobs.retry("new")
+    first, second = map(pyarrow.parquet.read_schema, out.glob("*/*"))
+    assert first == second and pyarrow.parquet.read_table(out)["x"].to_pylist() == [1.0, 2.0]
+
+
 # -- without the option -----------------------------------------------------------------------------------------------
 
 
@@ -258,6 +274,19 @@ def test_a_partitioned_job_warns_only_of_the_partitions_that_it_writes(client: C
     for name, day, warnings in ("a", 1, 0), ("b", 2, 0), ("c", 2, 1):
         load(client, name, numbers(1, day=day), out, partition_by="day")
         assert len(warnings_with("replace=True", caplog)) == warnings
+
+
+@pytest.mark.parametrize(("first", "second"), [(None, "day"), ("day", None), (["day", "n"], "day")])
+def test_a_job_warns_of_files_with_other_partitions(client: Client, out: Path, first, second, caplog) -> None:
+    load(client, "first", numbers(1, day=1, more=0), out, partition_by=first)
+    load(client, "second", numbers(2, day=1), out, partition_by=second)
+    assert len(warnings_with("only with that job's path and partition_by", caplog)) == len(caplog.messages) == 1
+
+
+def test_jobs_with_their_own_prefixes_share_a_folder_without_a_warning(client: Client, out: Path, caplog) -> None:
+    for name in "ab":
+        load(client, name, numbers(1), out, f"{name}-{{id}}.jsonl")
+    assert not caplog.messages
 
 
 def test_a_stream_gets_no_warning(client: Client, out: Path, caplog) -> None:
@@ -279,17 +308,19 @@ def test_a_stream_gets_no_warning(client: Client, out: Path, caplog) -> None:
 
 
 def test_a_denied_listing_is_no_error(client: Client, out: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def deny_listing(self: Any, path: str, **options: Any) -> Any:
-        if path.rstrip("/") == str(out):
+    def deny(list_directory: Any, path: Any) -> Any:
+        if str(path).rstrip("/") == str(out) and is_denied:
             raise PermissionError("denied")
-        return original(self, path, **options)
+        return list_directory(path)
 
-    original = LocalFileSystem.ls
-    monkeypatch.setattr(LocalFileSystem, "ls", deny_listing)
+    is_denied = True
+    for name in "listdir", "scandir":
+        monkeypatch.setattr(os, name, partial(deny, getattr(os, name)))
     load(client, "job", numbers(1), out)
-    assert numbers_in(out) == [1]
     with pytest.raises(ConnectorError, match="denied"):
         load(client, "replacing", numbers(2), out, replace=True)
+    is_denied = False
+    assert numbers_in(out) == [1]
 
 
 def test_a_placeholder_beside_id_stays_text_and_is_reported(client: Client, out: Path, caplog) -> None:

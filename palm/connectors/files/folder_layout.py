@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import glob
+import os
 import posixpath
 import re
-from typing import Sequence
+from functools import cached_property
+from typing import Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.locations import Location, split_compression
@@ -14,19 +16,21 @@ from palm.connectors.files.readers import format_of
 from palm.errors import ResultRejected
 
 MAX_NAME_BYTES = 255
+_MAX_LEVELS = 8
+"""How deep to look into Hive's folders for a warning. Symbolic links could form a cycle."""
 
 _UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
 """Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
 outside the output directory, a hidden file, or the same file name as another id.
 """
-_OUTPUT_ID = r"[0-9]{12}[ab]*"
+_OUTPUT_ID = r"(?:[3-9][0-9]{11}|000[0-9]{9})[ab]*"
+"""Matches a commit's number. It counts 5 ms since 1970, or commits in 0.3.0, so it is never like 202612301200."""
 _ATTEMPT_ID = r"[0-9]{7,}-[0-9]{11,}-[0-9]{4,}-[0-9a-f]{8}"
-_DATED_NAME = r"(?:19|20)[0-9]{6}-[012][0-9]{11}"
-"""Matches a date followed by a counter or a time, as in other tools' exports. An output's number counts 5 ms since
-1970, so it begins with 3 or more.
-"""
+_DATED_NAME = r"(?:19|20)[0-9]{6}-000[0-9]{9}"
+"""Matches a date followed by a counter, as in BigQuery's exports."""
 _FILE_ID = rf"(?P<id>(?!{_DATED_NAME})[0-9a-f]{{8}}-(?:{_OUTPUT_ID}|{_ATTEMPT_ID}))"
 """Matches what an ordinary or a direct job puts in the place of `{id}`."""
+_ANY_FILE_ID = re.compile(rf"(?<![0-9a-f]){_FILE_ID}(?![0-9a-z])")
 
 
 class FolderLayout:
@@ -76,10 +80,43 @@ class FolderLayout:
         names = {file.name for pattern in patterns for file in location.matches(pattern)}
         return sorted(name for name in names if self.is_job_file(name) or format_of(split_compression(name)[0]))
 
+    def list_job_files(self) -> Iterator[str]:
+        """Yield the files that have the shape of this sink's. Every job looks for them, so one listing must do."""
+        if self._directory or self._columns:
+            names = [file.name for file in self._location.matches(self.glob_for("*"))]
+        else:
+            names = self._top_names
+        return filter(self.is_job_file, names)
 
-def has_file_id(name: str) -> bool:
-    """Whether a PALM job has named the file, whatever its sink's path was."""
-    return re.search(rf"(?<![0-9a-f]){_FILE_ID}(?![0-9a-z])", name) is not None
+    def find_other_layout(self) -> str | None:
+        """Return a file of a job that has partitioned the folder differently, if the first Hive folders show one."""
+        directory, names = "", self._top_names
+        for _ in range(_MAX_LEVELS):
+            if _columns_in(directory) != self._columns and (name := next(filter(_ANY_FILE_ID.search, names), None)):
+                return directory + name
+            folder = min((name for name in names if "=" in name and not name.startswith(".")), default=None)
+            if folder is None:
+                return None
+            directory += f"{folder}/"
+            names = _list_names(self._location, directory)
+        return None
+
+    @cached_property
+    def _top_names(self) -> list[str]:
+        return _list_names(self._location, "")
+
+
+def _list_names(location: Location, directory: str) -> list[str]:
+    if not location.is_local:
+        return location.names_in(directory.rstrip("/"))
+    try:
+        return os.listdir(location.root + directory)  # fsspec would ask for the details of each file
+    except NotADirectoryError:
+        return []
+
+
+def _columns_in(directory: str) -> list[str]:
+    return [folder.partition("=")[0] for folder in directory.split("/")[:-1]]
 
 
 def file_name_for(pattern: str, id: str) -> str:

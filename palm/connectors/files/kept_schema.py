@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import Sequence
+from typing import Callable, Sequence
 
 import pyarrow.parquet
 
@@ -20,9 +20,16 @@ from palm.connectors.files.table_schema import Schema, cast_exactly, extended
 from palm.errors import ConnectorError, ResultRejected
 
 
-def match_kept_schema(location: Location, scratch: str, staged: Sequence[str], kept: Sequence[str]) -> None:
-    """Rewrite the staged files that differ from the kept ones. Raises ConnectorError if a value would change."""
-    if (old := _first_schema(location, kept)) is None:
+def match_kept_schema(
+    location: Location, scratch: str, staged: Sequence[str], kept: Sequence[str], list_own: Callable[[], Sequence[str]]
+) -> None:
+    """Rewrite the staged files that differ from those that stay. Raises ConnectorError if a value would change.
+
+    `list_own` returns the files of the job's earlier runs, which may have got the schema of old files that are gone.
+    """
+    of_others = _first_schema(location, kept)
+    old = _first_schema(location, list_own()) if of_others is None else of_others
+    if old is None:
         return
     schemas = for_each(location, partial(_schema_of, location), staged)
     old_types = _types_of(old)
@@ -32,7 +39,7 @@ def match_kept_schema(location: Location, scratch: str, staged: Sequence[str], k
         if _types_of(shared) != _types_of(schema):
             _rewrite(location, scratch, name, shared)
         changed |= {field.name: None for field in shared if old_types.get(field.name) != field.type}
-    if changed:
+    if changed and of_others is not None:  # `FolderSchema` reports how the job's own files differ
         logging.getLogger("palm.client").warning(
             "the other partitions of %s lack the column %s or its type: read the folder with an option that merges "
             "schemas, such as DuckDB's union_by_name",

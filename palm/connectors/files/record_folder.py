@@ -8,7 +8,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
-from palm.connectors.files.folder_layout import FolderLayout, has_file_id
+from palm.connectors.files.folder_layout import FolderLayout
 from palm.connectors.files.folder_records import FolderRecords
 from palm.connectors.files.locations import Location, is_chained, split_compression
 from palm.connectors.files.many_files import for_each, rename_all
@@ -162,14 +162,16 @@ class RecordFolder:
         return WrittenFiles(self._location, self._own_files, self._scratch, types)
 
     def _own_files(self) -> list[str]:
-        published = [file.name for file in self._location.matches(self._layout.glob_for(self._job.token))]
-        return [*published, *(self._replacement.staged_files() if self._replacement else ())]
+        return [*self._published_files(), *(self._replacement.staged_files() if self._replacement else ())]
+
+    def _published_files(self) -> list[str]:
+        return [file.name for file in self._location.matches(self._layout.glob_for(self._job.token))]
 
     def _match_schema(self, staged: list[str], kept: list[str]) -> None:
-        if self._format == "parquet" and kept:
+        if self._format == "parquet" and self._columns:
             from palm.connectors.files.kept_schema import match_kept_schema  # imports pyarrow
 
-            match_kept_schema(self._location, self._scratch, staged, kept)
+            match_kept_schema(self._location, self._scratch, staged, kept, self._published_files)
         elif self._format == "csv" and staged and kept:
             self._compare_headers(staged[0], kept[0])
 
@@ -211,26 +213,28 @@ class RecordFolder:
         records, layout = FolderRecords(self._job, self._location.url), self._layout
         if records.get(_HAS_LOOKED) is not None:
             return
-        try:
-            names = list(filter(has_file_id, layout.list_data_files()))
-        except Exception:  # every filesystem has its own exceptions, and credentials may allow only writing
-            names = []
-        own = {layout.partition_of(name) for name in names if self._job.token in name}
-        others = [name for name in names if self._job.token not in name]
-        replaceable = [name for name in others if layout.is_job_file(name)]
-        repeated = [name for name in replaceable if not self._columns or layout.partition_of(name) in own]
-        if repeated:
-            _LOG.warning(
-                "%s has files of another job, such as %r, and readers of the folder will get their rows too: "
-                "a job with replace=True would delete them",
-                layout.folder_url,
-                repeated[0],
-            )
-        elif different := sorted(set(others).difference(replaceable)):
-            _LOG.warning(
-                "%s has files of another job, such as %r, and readers of the folder may get their rows too: "
-                "replace=True would delete them only with that job's path and partition_by",
-                layout.folder_url,
-                different[0],
-            )
+        with suppress(Exception):  # every filesystem has its own exceptions, and credentials may allow only writing
+            if name := self._find_replaceable():
+                _LOG.warning(
+                    "%s has files of another job, such as %r, and readers of the folder will get their rows too: "
+                    "a job with replace=True would delete them",
+                    layout.folder_url,
+                    name,
+                )
+            elif (name := layout.find_other_layout()) and self._job.token not in name:
+                _LOG.warning(
+                    "%s has files of another job, such as %r, and readers of the folder may get their rows too: "
+                    "replace=True would delete them only with that job's path and partition_by",
+                    layout.folder_url,
+                    name,
+                )
         records.save({_HAS_LOOKED: b"1"})
+
+    def _find_replaceable(self) -> str | None:
+        """Return a file that this job would delete if it had `replace`."""
+        layout, token = self._layout, self._job.token
+        if not self._columns:
+            return next((name for name in layout.list_job_files() if token not in name), None)
+        names = list(layout.list_job_files())
+        written = {layout.partition_of(name) for name in names if token in name}
+        return next((name for name in names if token not in name and layout.partition_of(name) in written), None)
