@@ -40,6 +40,10 @@ class Tables(palm.RegisteredServer):
     def embed(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame.assign(vector=list(numpy.ones((len(frame), 3), "float32")))
 
+    def tensors(self, table: pa.Table) -> pa.Table:
+        images = numpy.ones((len(table), 2, 3), "float32")
+        return table.append_column("image", pa.FixedShapeTensorArray.from_numpy_ndarray(images))
+
     def picky(self, table: pa.Table) -> pa.Table:
         if Tables.refused in table["id"].to_pylist():
             raise ValueError("refused")

@@ -240,3 +240,13 @@ def test_files_may_have_different_categories(run: Runner, tmp_path: Path, option
         frame.to_parquet(tmp_path / f"in/{first}.parquet")
     run(Files(tmp_path / "in"), "tables.same", into=Files(tmp_path / "out/{id}.parquet", **options))
     assert sorted(map(int, pq.read_table(tmp_path / "out")["kind"].to_pylist())) == list(range(300))
+
+
+@pytest.mark.parametrize("sink", SINKS)
+def test_a_column_of_tensors_keeps_its_shape(run: Runner, client: Client, tmp_path: Path, sink: str) -> None:
+    pq.write_table(pa.table({"id": range(5)}), tmp_path / "in.parquet")
+    run(Files(tmp_path / "in.parquet", chunk=2), "tables.tensors", into=Files(tmp_path / sink))
+    source = Files(tmp_path / sink.partition("/")[0], chunk=2)
+    client.run("copy", source, "tables.same", into=Files(tmp_path / "copy.parquet"), **run.keywords)
+    images = pq.read_table(tmp_path / "copy.parquet")["image"].combine_chunks().to_numpy_ndarray()
+    assert (images.shape, str(images.dtype), images.sum()) == ((5, 2, 3), "float32", 30)

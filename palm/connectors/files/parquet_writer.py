@@ -143,11 +143,15 @@ class FolderSchema:
         if stored is None or _has_gained_zone(stored, schema):
             files.rewrite_all(written)
         elif changed := [field.name for field in written if earlier.get(field.name) != field.type]:
+            remedy = "declare the column in the function's return hint"
+            if self._job.types and self._job.types.returns_tables():
+                remedy = "always return a pyarrow.Table that has the column, with a type"
             logging.getLogger("palm.client").warning(
                 "the earlier files of %s lack the column %s or its type: read the folder with an option that merges "
-                "schemas, such as DuckDB's union_by_name, or declare the column in the function's return hint",
+                "schemas, such as DuckDB's union_by_name, or %s",
                 self._url,
                 " and ".join(map(repr, changed)),
+                remedy,
             )
 
     def load_serialized(self) -> bytes | None:

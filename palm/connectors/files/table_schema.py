@@ -90,7 +90,8 @@ def _allowing_nulls(schema: Schema, tables: Iterable[Any]) -> Schema:
 def _check_writable(schema: Schema) -> None:
     for field in schema:
         try:
-            pyarrow.parquet.write_table(pyarrow.schema([field]).empty_table(), pyarrow.MockOutputStream())
+            empty = pyarrow.Table.from_batches([], pyarrow.schema([field]))
+            pyarrow.parquet.write_table(empty, pyarrow.MockOutputStream())
         except pyarrow.ArrowException as error:
             raise ResultRejected(
                 f"Parquet has no type for the column {field.name!r}, which is {field.type}: cast it in the function"
