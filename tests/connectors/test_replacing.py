@@ -145,6 +145,15 @@ def test_a_retry_keeps_the_jobs_own_files_and_those_of_a_later_job(client: Clien
     assert numbers_in(out) == [-4, 1, 3, 4, 20]
 
 
+def test_files_written_since_the_first_start_stay_with_a_warning(client: Client, out: Path, tmp_path, caplog) -> None:
+    with pytest.raises(ConnectorError, match="no file matches"):
+        load(client, "reload", Files(tmp_path / "in.jsonl"), out, replace=True)
+    load(client, "other", numbers(1), out)
+    (tmp_path / "in.jsonl").write_text('{"n": 2}')
+    load(client, "reload", Files(tmp_path / "in.jsonl"), out, replace=True)
+    assert numbers_in(out) == [1, 2] and len(warnings_with("since this one first started", caplog)) == 1
+
+
 OTHER_NAMES = [
     "20261230-001.jsonl",
     "20261230-000000000001.jsonl",

@@ -61,7 +61,8 @@ class RecordFolder:
 
     def finish(self) -> None:
         if self._replacement is not None:
-            self._replacement.finish(self._match_schema)
+            if self._replacement.finish(self._match_schema):
+                self._warn_of_later_jobs()
             return
         self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
         self._location.remove_directory(self._scratch)
@@ -230,8 +231,23 @@ class RecordFolder:
                 )
         records.save({_HAS_LOOKED: b"1"})
 
+    def _warn_of_later_jobs(self) -> None:
+        """Report the files that the job's first replacement has left. Later runs expect to find corrections."""
+        records = FolderRecords(self._job, self._location.url)
+        if records.get(_HAS_LOOKED) is not None:
+            return
+        with suppress(OSError):
+            if name := self._find_replaceable():
+                _LOG.warning(
+                    "%s keeps files that another job has written since this one first started, such as %r, and "
+                    "readers of the folder will get their rows too: a new job with replace=True would delete them",
+                    self._layout.folder_url,
+                    name,
+                )
+        records.save({_HAS_LOOKED: b"1"})
+
     def _find_replaceable(self) -> str | None:
-        """Return a file that this job would delete if it had `replace`."""
+        """Return a file of another job that has this sink's shape, in a partition that this job has written."""
         layout, token = self._layout, self._job.token
         if not self._columns:
             return next((name for name in layout.list_job_files() if token not in name), None)

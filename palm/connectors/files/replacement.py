@@ -66,10 +66,11 @@ class Replacement:
         pairs = map(_unpack, self._records.starting_with(_STAGED).values())
         return {pair[0]: pair[1] for pair in pairs}
 
-    def finish(self, match_schema: Callable[[list[str], list[str]], None]) -> None:
+    def finish(self, match_schema: Callable[[list[str], list[str]], None]) -> bool:
         """Publish the staged files and delete the old ones that they replace, unless the job has not earned that.
 
         `match_schema` gets the staged files and the old ones that will stay, and may raise before anything changes.
+        Returns whether files were published.
         """
         if (plan := self._records.get(_PLAN)) is not None:  # the journal was unavailable during the last call
             self._carry_out(_unpack(plan))
@@ -80,7 +81,7 @@ class Replacement:
             if replaced or staged:
                 _LOG.warning("%s keeps its old content, because %s", self._location.url, reason)
             if staged:  # a retry may yet publish them
-                return
+                return False
         elif staged or replaced:
             hidden = self._check_staged(staged)
             match_schema(hidden, [name for name in old if self._layout.partition_of(name) not in partitions])
@@ -89,6 +90,7 @@ class Replacement:
             self._records.save({_PLAN: _pack(replaced)})
             self._carry_out(replaced)
         self._remove_scratch()
+        return bool(staged)
 
     def _note_old_files(self) -> None:
         names = [name for name in self._layout.list_data_files() if self._job.token not in name]
