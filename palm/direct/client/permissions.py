@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import struct
+import sys
 from contextlib import suppress
 
 _ACL = "system.posix_acl_access"
@@ -43,7 +44,7 @@ def _copy_permissions(parent_path: str, parent: os.stat_result, descriptor: int)
     acl = _acl_of(parent_path)
     if own.st_gid == parent.st_gid:
         if acl is not None:
-            os.setxattr(descriptor, _ACL, acl)  # before the mode, whose group bits are then only its mask
+            _set_acl(descriptor, acl)  # before the mode, whose group bits are then only its mask
     elif acl is not None:
         _copy_acl_for_other_group(acl, parent, descriptor)
     else:  # the parent counts the members of this group among all others
@@ -52,12 +53,15 @@ def _copy_permissions(parent_path: str, parent: os.stat_result, descriptor: int)
 
 
 def _acl_of(path: str) -> bytes | None:
-    if not hasattr(os, "getxattr"):  # only Linux has it
-        return None
-    try:
-        return os.getxattr(path, _ACL)
-    except OSError:
-        return None
+    if sys.platform == "linux":
+        with suppress(OSError):  # it has none
+            return os.getxattr(path, _ACL)
+    return None
+
+
+def _set_acl(descriptor: int, acl: bytes) -> None:
+    if sys.platform == "linux":
+        os.setxattr(descriptor, _ACL, acl)
 
 
 def _copy_acl_for_other_group(acl: bytes, parent: os.stat_result, descriptor: int) -> None:
@@ -65,4 +69,4 @@ def _copy_acl_for_other_group(acl: bytes, parent: os.stat_result, descriptor: in
     copied = acl[:4]  # the version of the format
     for tag, rights, id in _ACL_ENTRY.iter_unpack(acl[4:]):
         copied += _ACL_ENTRY.pack(tag, parent.st_mode & stat.S_IRWXO if tag == _OWNING_GROUP_TAG else rights, id)
-    os.setxattr(descriptor, _ACL, copied)
+    _set_acl(descriptor, copied)
