@@ -19,6 +19,17 @@ from palm.direct.worker import ranges
 from palm.errors import DeadLettered
 from palm.testing import Simulation
 from tests.connectors.table_servers import read_output
+from tests.support.cluster import cluster
+
+COUNTING_SERVER = """
+import gc, palm, pyarrow as pa
+from palm.runtime.user_code.queues.direct_queue import DirectCall
+
+class Counting(palm.RegisteredServer):
+    def count(self, table: pa.Table) -> pa.Table:
+        gc.disable()
+        return pa.table({"calls": [sum(type(held) is DirectCall for held in gc.get_objects())]})
+"""
 
 
 class Plain(palm.RegisteredServer):
@@ -70,6 +81,18 @@ def test_a_chunk_is_encoded_only_for_a_child_process(
     assert run(sim, tmp_path, function).ledger.delivered == 10
     assert read_output(tmp_path / "out")["id"].to_pylist() == list(range(100))
     assert len(encoded) == encodings
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_finished_chunks_are_freed_without_the_garbage_collector(tmp_path: Path, direct: bool) -> None:
+    """Tables are few objects with much memory, so the collector would run too late."""
+    (tmp_path / "server.py").write_text(COUNTING_SERVER)
+    pq.write_table(pa.table({"id": range(100)}), tmp_path / "in.parquet")
+    with cluster() as made, palm.Client(made.endpoint, journal=tmp_path / "jobs.db") as client:
+        made.serve("--allow-files", str(tmp_path), script=str(tmp_path / "server.py"))
+        source, sink = Files(tmp_path / "in.parquet", chunk=2), Files(tmp_path / "out.parquet")
+        client.run("job", source, "counting.count", into=sink, direct=direct, window=2)
+    assert max(pq.read_table(tmp_path / "out.parquet")["calls"].to_pylist()) < 10
 
 
 def test_progress_counts_rows_and_the_ledger_chunks(

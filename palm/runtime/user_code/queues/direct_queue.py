@@ -86,6 +86,9 @@ class DirectCall(Invocation):
         self._reported += len(outcomes)
         if not self._withdrawn:
             reporter.finish(self, first, outcomes)
+            if not (self.unfinished or self.unwanted or self.requested):
+                # The cycle would keep large payloads until the garbage collector runs, which few objects delay.
+                self.work.invocation = None
             return
         ended = {index: outcome for index, outcome in enumerate(outcomes, first) if index not in self._withdrawn}
         if ended:
