@@ -50,6 +50,8 @@ def object_store() -> Iterator[Store]:
 
     class Download(AbstractBufferedFile):
         def _fetch_range(self, start, end):
+            if self.details["ETag"] != self.fs.info(self.path)["ETag"]:  # s3fs sends If-Match
+                raise OSError("the object has been replaced")
             return self.fs.cat_file(self.path, start, end)
 
     class Filesystem(AbstractFileSystem):
@@ -95,8 +97,9 @@ def object_store() -> Iterator[Store]:
             store.served_bytes += len(content)
             return content
 
-        def _open(self, path, mode="rb", **options):
-            return (Download if mode == "rb" else Upload)(self, path, mode, block_size=50 << 20)  # as in s3fs
+        def _open(self, path, mode="rb", cache_type="readahead", **options):
+            file_class = Download if mode == "rb" else Upload
+            return file_class(self, path, mode, block_size=50 << 20, cache_type=cache_type)  # as in s3fs
 
         def cp_file(self, old, new, **options):
             self.info(old)

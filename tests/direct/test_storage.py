@@ -173,6 +173,24 @@ def test_storage_error_of_all_workers_stops_the_job_with_its_cause(sim, store, t
         run_job(sim)
 
 
+def test_function_gets_no_row_of_two_versions_of_an_object(sim, store):
+    notes = []
+
+    class Notes(palm.RegisteredServer):
+        def number(self, row: dict) -> int:
+            notes.append(row["note"])
+            return row["id"]
+
+    def upload(letter):
+        store.put("in/a.jsonl", as_jsonl([{"id": id, "note": letter * 50_000} for id in range(8)]))
+
+    upload("a")
+    sim.serve(Notes, name="weather", allow_files=[ROOT], service_s=1)
+    sim.at(2.5, lambda: upload("b"))
+    assert run_job(sim).ledger.delivered == 8
+    assert {"".join(set(note)) for note in notes} == {"a", "b"}
+
+
 def test_worker_uses_rotated_credentials_in_the_same_job(sim, store):
     store.put("in/a.csv", as_csv(readings(Random(1))[:3]))
     sim.serve(Weather, name="weather", allow_files=[ROOT])

@@ -78,17 +78,17 @@ class SplitInput:
         request = self._request
         self._step.begin(self._subject_for(file_range), "checking")
         self._worker.allowed.check_name(request.url, self._location, file_range.file)
-        size = self._check_version(file_range).size or 0
+        info = self._check_version(file_range)
         self._step.begin(self._subject_for(file_range), "reading")
         self._location.expect(
-            (request.prefix, file_range.name, file_range.version), size, self._expected_stop(file_range)
+            (request.prefix, file_range.name, file_range.version), info, self._expected_stop(file_range)
         )
         key = self._key_for(file_range)
         decisions = self._worker.decisions.get(key) or FileDecisions()
         if request.conclusions is not None:
             request.conclusions.add_to(decisions)
         with ExitStack() as stack:
-            source = RangeReader(self._location, file_range, size, request, self._types, stack, decisions)
+            source = RangeReader(self._location, file_range, info.size or 0, request, self._types, stack, decisions)
             if isinstance(source.reader, CsvRows):
                 stack.callback(self._keep_decisions, key, decisions)
             yield source

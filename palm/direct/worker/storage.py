@@ -12,7 +12,7 @@ from collections import OrderedDict
 from contextlib import contextmanager, suppress
 from typing import Any, Callable, Hashable, Iterator
 
-from palm.connectors.files.locations import Location, error_text, is_chained
+from palm.connectors.files.locations import FileInfo, Location, error_text, is_chained
 
 BLOCK_BYTES = 1 << 16
 """The least that one request downloads. It is the size of the sample that shows a file's encoding."""
@@ -65,14 +65,17 @@ class InputLocation(Location):
         super().__init__(url, {})
         self._cache = cache
         self._key: Hashable = None
-        self._size = 0
+        self._file = FileInfo("", 0, 0)
         self._stop = 0
+        self._object: Any = None
+        """The filesystem's own file, once a download has needed it."""
 
-    def expect(self, key: Hashable, size: int, stop: int) -> None:
+    def expect(self, key: Hashable, info: FileInfo, stop: int) -> None:
         """Describe the next file: `key` identifies its content, and it will probably be read only up to `stop`."""
         self._key = key
-        self._size = size
+        self._file = info
         self._stop = stop
+        self._object = None
 
     def _open(self, name: str, mode: str) -> Any:
         if self.is_local:
@@ -80,12 +83,22 @@ class InputLocation(Location):
         if not self.has_buckets:  # other servers may not support ranges
             with _as_storage_error():
                 return io.BufferedReader(_GuardedFile(super()._open(name, mode)), BLOCK_BYTES)
+        return io.BufferedReader(_CachedFile(self._download, self._cache, self._key, self._file.size or 0, self._stop))
 
-        def download(start: int, stop: int) -> bytes:
-            with _as_storage_error():
-                return self.fs.cat_file(self.root + name, start=start, end=stop)  # type: ignore[no-any-return]  # bytes
+    def _download(self, start: int, stop: int) -> bytes:
+        with _as_storage_error():
+            if self._object is None:
+                self._object = self._open_object()
+            self._object.seek(start)
+            return bytes(self._object.read(stop - start))
 
-        return io.BufferedReader(_CachedFile(download, self._cache, self._key, self._size, self._stop))
+    def _open_object(self) -> Any:
+        """Unlike `cat_file`, an open file fails if its object is replaced, so no row is made of two versions."""
+        opened = self.fs.open(self.root + self._file.name, "rb", cache_type="none")
+        etag = opened.details.get("ETag") or opened.details.get("etag") or ""
+        if etag.strip('"') != self._file.etag.strip('"'):
+            raise StorageError("it has changed while it was being read")
+        return opened
 
 
 def drop_connections(url: str) -> bool:
