@@ -11,7 +11,7 @@ from typing import Any, Callable, Iterator, Sequence
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
 from palm.named_jobs.checked_payloads import check_payloads
-from palm.named_jobs.connector import JobContext, RecordBatch, Source, SourceJournal
+from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -54,6 +54,7 @@ class Reader:
         self._acked: tuple[int, Any] | None = None
         self._retries: int | None = None
         self._source_id = ""
+        self._must_warn_if_endless = False
         self._writes: list[Callable[[Transaction], None]] = []
         """The writes that the source wants to have committed with its next batch."""
         self._known_ids: set[str] = set()
@@ -64,6 +65,8 @@ class Reader:
 
     def run(self, context: JobContext) -> None:
         source, shared = self._source, self._shared
+        if not isinstance(context.source, FileConnector):
+            self._must_warn_if_endless = any(getattr(sink, "replaces_folder", False) for sink in context.sinks)
         if is_incremental(source):
             journal = SourceJournal(self._job.id, partial(shared.transact, read_only=True), self._writes.append)
             context = context._replace(source_journal=journal)
@@ -162,6 +165,9 @@ class Reader:
                 self.is_stream = not isinstance(self._source, IterableSource)  # a generator's outcomes are kept
                 if isinstance(self._source, Merge):
                     self.is_stream = self._source.is_stream
+                if self.is_stream and self._must_warn_if_endless:
+                    self._must_warn_if_endless = False
+                    shared.warn("the source is waiting, and a sink with replace=True shows no results until it ends")
                 empty_reads += 1
                 with self._waiting_for_source():
                     shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)

@@ -104,10 +104,10 @@ class Files(FileConnector):
     sink that is a single file are refused. The option cannot be turned on for an existing job.
 
     A file that has been read is never read again. If its size changes, that counts as one failed message, and if only
-    its time or ETag changes, PALM warns once. To load it again, run a new job with `replace=True`. A file that is
-    partly read when a run stops is continued, unless it is gone or its first records have changed, which also counts as
-    one failure. A direct job treats any change to such a file that way. A column from folder names keeps its first
-    type, but a value that is not an integer stays text.
+    its time or ETag changes, PALM warns once. To load it again, run a new job with `replace=True` over all the input of
+    the output that it replaces. A file that is partly read when a run stops is continued, unless it is gone or its
+    first records have changed, which also counts as one failure. A direct job treats any change to such a file that
+    way. A column from folder names keeps its first type, but a value that is not an integer stays text.
 
     The ledger covers all runs. The logger `palm.client.progress` says how many files and rows were added since the last
     finished run, and `palm job` lists only the failures since then, and exits with 1 only for those.
@@ -134,12 +134,14 @@ class Files(FileConnector):
     **Tables.** If the first function's parameter is a `pyarrow.Table` or a `pandas.DataFrame`, it gets chunks of CSV,
     JSON Lines and Parquet files as tables. A chunk ends early at about 4 MiB, counts as one message, and has an id such
     as `a.parquet:1-256`, which names its rows or lines. Columns of Parquet keep their types. Those of CSV are text,
-    apart from `types`, and those of JSON Lines follow from each chunk's values. In a data frame, an integer column with
-    nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is dropped.
+    apart from `types`, and those of JSON Lines follow from each chunk's values, where mixed values become text. In a
+    data frame, an integer column with nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is
+    dropped.
 
     A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
-    the column `value`. Other sinks get their bytes. The first values of a column settle its type in Parquet. A later
-    table is cast if no value changes, and otherwise its chunk fails. NaN is text in CSV, and fails in JSON Lines.
+    the column `value`. Other sinks get their bytes. The first table settles a column's type in Parquet, unless it is
+    empty or the column has Arrow's null type. A later table is cast if no value changes, and otherwise its chunk fails.
+    NaN is text in CSV, and fails in JSON Lines.
 
     **Cut-off files.** A cut goes unnoticed between the members of a compressed file. In uncompressed text, it goes
     unnoticed if the rest is a valid line, as in an unquoted last cell of CSV. An empty `.gz` file has no records.
