@@ -44,7 +44,10 @@ def payloads(columns):
         yield row
 """
 _CALL_SOURCE = """
-def call(row):
+def call(index):
+    {columns}, = current_columns
+    row = new(Payload)
+    {assignments}
     value = method(row)
     if type(value) is Result:
         try:
@@ -76,17 +79,24 @@ class FlatFunction:
 
     Attributes:
         method: The user's method, which takes the payload's object.
-        result_hint: Its return hint.
+        payload_class: The class of that object.
+        result_hint: The method's return hint.
     """
 
     def __init__(self, method: Function, payload_class: type, result_hint: Any) -> None:
         self.method = method
+        self.payload_class = payload_class
         self.result_hint = result_hint
         self._fields = _flat_fields(payload_class)
         self._payloads = _compile_payloads(payload_class, self._fields)
 
     def payloads_of(self, rows: Rows) -> Iterator[Any] | None:
         """Return the object of each row, or None if the rows need to be decoded."""
+        columns = self.columns_of(rows)
+        return None if columns is None else self._payloads(columns)
+
+    def columns_of(self, rows: Rows) -> list[Any] | None:
+        """Return the cells for each field of the payload, or None if the rows need to be decoded."""
         records = rows.records
         if not isinstance(records, ColumnRows):
             return None
@@ -99,7 +109,7 @@ class FlatFunction:
             if records.classes[index] is not field.cls and set(map(type, column)) != {field.cls}:
                 return None
             columns.append(column)
-        return self._payloads(columns)
+        return columns
 
 
 def flat_function(function: Function, name: str) -> FlatFunction | None:
@@ -131,20 +141,30 @@ class FlatRunner:
         self._now = outcomes.now
         self._kept: list[tuple[Any, ...]] = []
         """The fields of the last call's result, if it was flat."""
-        scope = {"method": flat.method, "encode": _encoder_for(flat.result_hint, name), "keep": self._kept.append}
-        call = _compile_call(result_class, self.result_fields, outcomes.config.max_payload_bytes, scope)
+        self._columns: list[Any] = []
+        """The columns of the block that is running."""
+        scope = {
+            "current_columns": self._columns,
+            "method": flat.method,
+            "keep": self._kept.append,
+            "encode": _encoder_for(flat.result_hint, name),
+        }
+        call = _compile_call(flat.payload_class, result_class, outcomes.config.max_payload_bytes, scope)
         options = options_of(instance.functions[name])
         begins = instance.invoker.context.begins
         self._runner = Runner(outcomes, name, options, begins=begins, ring=instance.ring, function=call)
 
     def run_block(self, rows: Rows) -> list[Outcome] | None:
         """Implements `Shortcut`."""
-        payloads = self._flat.payloads_of(rows)
-        if payloads is None:
+        columns = self._flat.columns_of(rows)
+        if columns is None:
             return None
+        self._columns[:] = columns
         invocation = self._bypass.invocation_for(rows)
         work = Work(invocation.effect.batch, None, self._now, invocation=invocation)
-        start_calls = partial(self._runner.run_each, invocation, work, iter(range(len(rows.lines))), list(payloads))
+        # The call gets a row's index. A list of all rows' objects would keep the garbage collector busy.
+        indexes = list(range(len(rows.lines)))
+        start_calls = partial(self._runner.run_each, invocation, work, iter(indexes), indexes)
         run_slice = partial(self._run_slice, start_calls, rows.result_cells)
         outcomes = self._bypass.run_in_slices(rows, run_slice, may_give_up=True)
         if self._bypass.turn.is_out_of_patience:  # a row that was given up may still add its cells
@@ -177,27 +197,35 @@ def _encoder_for(result_hint: Any, name: str) -> Function:
 
 def _compile_payloads(payload_class: type, flat_fields: Fields) -> Callable[[list[Any]], Iterator[Any]]:
     """Return a function that takes a column for each field, and yields the objects without calling `__init__`."""
-    is_frozen = payload_class.__setattr__ is not object.__setattr__  # type: ignore[comparison-overlap]  # it can be
-    cells = []
-    assignments = []
-    for index, name in enumerate(flat_fields):
-        cell = f"cell_{index}"
-        cells.append(cell)
-        assignments.append(f"store(row, {name!r}, {cell})" if is_frozen else f"row.{name} = {cell}")
-    scope: dict[str, Any] = {"Payload": payload_class, "new": object.__new__, "store": object.__setattr__}
-    exec(_PAYLOADS_SOURCE.format(cells=", ".join(cells), assignments="; ".join(assignments)), scope)
+    cells = [f"cell_{index}" for index in range(len(flat_fields))]
+    scope = _scope_for(payload_class)
+    exec(_PAYLOADS_SOURCE.format(cells=", ".join(cells), assignments=_assignments(payload_class, cells)), scope)
     return scope["payloads"]  # type: ignore[no-any-return]  # generated
 
 
-def _compile_call(result_class: Any, flat_fields: Fields, max_result_bytes: int, scope: dict[str, Any]) -> Function:
-    """Return a function that calls `method`. It passes the fields of a flat result to `keep`, and any other result to
-    `encode`. These three are in `scope`.
+def _scope_for(payload_class: type) -> dict[str, Any]:
+    return {"Payload": payload_class, "new": object.__new__, "store": object.__setattr__}
+
+
+def _assignments(payload_class: type, values: list[str]) -> str:
+    """Return the statements that give each field of `row` the value of one of these expressions."""
+    is_frozen = payload_class.__setattr__ is not object.__setattr__  # type: ignore[comparison-overlap]  # it can be
+    statements = []
+    for name, value in zip(_flat_fields(payload_class), values, strict=True):
+        statements.append(f"store(row, {name!r}, {value})" if is_frozen else f"row.{name} = {value}")
+    return "; ".join(statements)
+
+
+def _compile_call(payload_class: type, result_class: Any, max_result_bytes: int, scope: dict[str, Any]) -> Function:
+    """Return a function that calls `method` for a row of `current_columns`. It passes the fields of a flat result to
+    `keep`, and any other result to `encode`. These four are in `scope`.
     """
+    columns = [f"column_{index}" for index in range(len(_flat_fields(payload_class)))]
     variables = []
     extractions = []
     checks = []
     free_bytes = max_result_bytes
-    for index, (name, field) in enumerate(flat_fields.items()):
+    for index, (name, field) in enumerate(_flat_fields(result_class).items()):
         variable = f"field_{index}"
         check = _CHECKS[field.cls].format(variable)
         if field.is_optional:
@@ -207,11 +235,14 @@ def _compile_call(result_class: Any, flat_fields: Fields, max_result_bytes: int,
         checks.append(f"({check})")
         free_bytes -= _FIELD_BYTES + len(name.encode())
     source = _CALL_SOURCE.format(
+        columns=", ".join(columns),
+        assignments=_assignments(payload_class, [f"{column}[index]" for column in columns]),
         extractions="; ".join(extractions) or "pass",
         checks=" and ".join(checks) or "False",
         values=", ".join(variables) or "None",
     )
-    scope = scope | {
+    scope = scope | _scope_for(payload_class)
+    scope |= {
         "__name__": __name__,  # so that users' tracebacks omit the generated frame
         "Result": result_class if free_bytes > 0 else None,
         "isfinite": math.isfinite,
