@@ -177,10 +177,9 @@ class FileSource:
     def _chunk_batch(
         self, messages: Sequence[bytes | Unreadable], ids: Sequence[str] | None, origins: dict[int, Record]
     ) -> Batch:
-        """Return a chunk and its failures. Those are not on the lines after the chunk's first, so they get no line."""
-        failures = [index for index, message in enumerate(messages[:2]) if isinstance(message, Unreadable)]
-        if failures:
-            origins[failures[0]] = Record(file=encodable(self._current.file))
+        """Return a chunk and its failures. Only the first message is known to begin on the chunk's first line."""
+        if len(messages) > 1:
+            origins[1] = Record(file=encodable(self._current.file))
         return RecordBatch(messages, self._position(), ids, origins)
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
