@@ -66,9 +66,9 @@ class Bypass:
         outcomes: list[Outcome] = []
         while True:
             returned: list[Any] = []
-            began = self._host.now()
-            self._run(partial(run_slice, returned), may_give_up=may_give_up)
-            outcomes += self._record_slice(returned.copy(), self._host.now() - began)
+            call = _Call(partial(run_slice, returned), self._host.now)
+            self._run(call, may_give_up=may_give_up)
+            outcomes += self._record_slice(returned.copy(), self._host.now() - call.began)
             if len(outcomes) == len(rows.lines) or self.turn.must_end(rows):
                 return outcomes + [None] * (len(rows.lines) - len(outcomes))
 
@@ -86,10 +86,9 @@ class Bypass:
 
     def on_main_thread(self, work: Callable[[], Value]) -> Value:
         """Call `work` on the thread of the server's plain functions, in turn with them, and wait for it."""
-        return self._run(work, may_give_up=False)  # type: ignore[no-any-return]  # from `work`
+        return self._run(_Call(work, self._host.now), may_give_up=False)  # type: ignore[no-any-return]  # from `work`
 
-    def _run(self, work: Callable[[], Any], *, may_give_up: bool) -> Any:
-        call = _Call(work)
+    def _run(self, call: _Call, *, may_give_up: bool) -> Any:
         self._host.submit(partial(self._start, call))
         while not call.has_ended:
             if may_give_up and self.turn.is_out_of_patience:
@@ -133,15 +132,18 @@ class Bypass:
 
 
 class _Call:
-    """Work for an executor, which must not raise."""
+    """Work for an executor, which must not raise. `began` leaves out its wait behind other messages."""
 
-    def __init__(self, work: Callable[[], Any]) -> None:
+    def __init__(self, work: Callable[[], Any], now: Callable[[], int]) -> None:
+        self.began = now()
         self.value: Any = None
         self.error: Exception | None = None
         self.has_ended = False
         self._work = work
+        self._now = now
 
     def run(self) -> None:
+        self.began = self._now()
         try:
             self.value = self._work()
         except Exception as error:  # raised again on the split's thread
