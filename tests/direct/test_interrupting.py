@@ -43,6 +43,9 @@ class Api(palm.RegisteredServer):
         await asyncio.sleep(duration_of(order))
         return order
 
+    def copy(self, order: Order) -> Order:
+        return order
+
 
 class Counts(palm.MapReduceServer):
     def map(self, order: Order) -> Iterator[tuple[int, int]]:
@@ -110,6 +113,16 @@ def test_slow_row_does_not_take_the_finished_ones_with_it(sim, route):
     assert interrupt(sim, route, 2) < WIND_DOWN_S
     finish(sim, route)
     assert [id for id, count in calls.items() if count > 1] == [10]
+
+
+def test_rows_behind_a_slow_one_still_pass_the_later_functions_of_the_route(sim):
+    sim.serve(Api, name="api", allow_files=[sim.folder])
+    write_orders(sim.folder / "in.csv", ROWS, lambda id: STUCK if id == 1 else 1)
+    sim.run(1)
+    route = ["api.concurrent", "api.copy"]
+    assert interrupt(sim, route, 2) < WIND_DOWN_S
+    finish(sim, route)
+    assert [id for id, count in calls.items() if count > 1] == [1]
 
 
 def test_frozen_worker_delays_the_stop_for_a_few_seconds_and_a_second_interrupt_not_at_all(sim):

@@ -124,7 +124,7 @@ class Calls:
     def _collect(self, stage: int, queue: deque[_Running], *, is_last: bool) -> Iterator[Block]:
         """Yield the blocks that have finished, and wait until the function needs more rows."""
         while queue:
-            if not queue[0].unfinished or self._turn.is_out_of_patience:
+            if not queue[0].unfinished or self._turn.must_give_up(stage):
                 yield self._finish(queue.popleft())
                 continue
             if not is_last and self._needs_more_rows(stage, queue):

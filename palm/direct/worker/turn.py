@@ -19,6 +19,9 @@ POLL_S = 0.25
 STOP_PATIENCE_NS = 2_000_000_000
 """How long a split that was asked to stop waits for its running rows. The client does not wait much longer."""
 
+LATER_STAGES_PATIENCE_NS = 3_000_000_000
+"""The same for the later functions of a route, which get the rows behind a slow one only once that is given up."""
+
 
 class SplitMessage(Invocation):
     """The message that has brought a split. A request to stop it asks for an early answer, and discards nothing."""
@@ -58,8 +61,13 @@ class Turn:
     @property
     def is_out_of_patience(self) -> bool:
         """Whether to answer now, and leave the rows that are still running to the next attempt."""
+        return self.must_give_up(0)
+
+    def must_give_up(self, stage: int) -> bool:
+        """Like `is_out_of_patience`, for the rows at this stage of the route."""
+        patience_ns = LATER_STAGES_PATIENCE_NS if stage else STOP_PATIENCE_NS
         requested_at = self.message.stop_requested_at
-        return requested_at is not None and self._instance.host.now() >= requested_at + STOP_PATIENCE_NS
+        return requested_at is not None and self._instance.host.now() >= requested_at + patience_ns
 
     def note_progress(self) -> None:
         """Record that a row has ended. Any thread may call this."""
