@@ -141,7 +141,9 @@ class Files(FileConnector):
     A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
     the column `value`. Other sinks get their bytes. The first table settles a column's type in Parquet, unless it is
     empty or the column has Arrow's null type. A later table is cast if no value changes, and otherwise its chunk fails.
-    NaN is text in CSV, and fails in JSON Lines.
+    NaN is text in CSV, and fails in JSON Lines. pandas chooses types from each frame's values, so in a data frame,
+    decimals and categories are widened, and a float column without values settles nothing. A table from
+    `Table.from_pandas` counts as a data frame unless you call its `replace_schema_metadata()`.
 
     **Cut-off files.** A cut goes unnoticed between the members of a compressed file. In uncompressed text, it goes
     unnoticed if the rest is a valid line, as in an unquoted last cell of CSV. An empty `.gz` file has no records.
