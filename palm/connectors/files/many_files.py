@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import posixpath
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from typing import Callable, Iterable, Mapping, Sequence, TypeVar
@@ -84,6 +83,9 @@ def for_each(location: Location, work: Callable[[str], Value], names: Sequence[s
     """Call `work` for each name, and return the results in order."""
     if not _is_remote(location) or len(names) < 2:
         return list(map(work, names))
+    # Imported late, because it imports `queue`, which may be the name of a user's script.
+    from concurrent.futures import ThreadPoolExecutor
+
     with ThreadPoolExecutor(MAX_REQUESTS) as pool:
         return list(pool.map(work, names))
 
