@@ -113,7 +113,7 @@ class Case:
 
 def content_of(payload):
     """Return a payload, or the rows of a table, whose batches depend on where the reading began."""
-    if not payload.startswith(STREAM_PREFIX):
+    if payload is None or not payload.startswith(STREAM_PREFIX):  # a failed key has none
         return payload
     return repr(pyarrow.ipc.open_stream(payload).read_all().to_pylist())
 
