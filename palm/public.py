@@ -11,6 +11,10 @@ from palm.core.ledger import Ledger as Ledger
 from palm.core.message import PartFailed as PartFailed
 from palm.core.windows import Window as Window
 from palm.core.windows import WindowResult as WindowResult
+from palm.errors import AuthRefused as AuthRefused
+from palm.errors import BadRequest as BadRequest
+from palm.errors import ClientClosed as ClientClosed
+from palm.errors import ClientKilled as ClientKilled
 from palm.errors import ConnectorError as ConnectorError
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
@@ -18,6 +22,7 @@ from palm.errors import DependencyFailed as DependencyFailed
 from palm.errors import FateUnknown as FateUnknown
 from palm.errors import Forbidden as Forbidden
 from palm.errors import HandlerFailed as HandlerFailed
+from palm.errors import HarnessError as HarnessError
 from palm.errors import JobCancelled as JobCancelled
 from palm.errors import JobChanged as JobChanged
 from palm.errors import JobTakenOver as JobTakenOver
@@ -31,10 +36,12 @@ from palm.errors import NoSuchTask as NoSuchTask
 from palm.errors import Overloaded as Overloaded
 from palm.errors import PalmError as PalmError
 from palm.errors import PayloadTooLarge as PayloadTooLarge
+from palm.errors import RegistryError as RegistryError
 from palm.errors import RegistryUnavailable as RegistryUnavailable
 from palm.errors import ResultRejected as ResultRejected
 from palm.errors import Retry as Retry
 from palm.errors import Snooze as Snooze
+from palm.errors import StartFailed as StartFailed
 from palm.errors import StoreRefused as StoreRefused
 from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import UnreadableRecord as UnreadableRecord
@@ -48,6 +55,7 @@ from palm.messaging.store.handles import Store as Store
 from palm.named_jobs.connector import Batch as Batch
 from palm.named_jobs.connector import Connector as Connector
 from palm.named_jobs.connector import RecordBatch as RecordBatch
+from palm.named_jobs.jobs import JobInfo as JobInfo
 from palm.named_jobs.jobs import NamedJobs as NamedJobs
 from palm.named_jobs.merge import Merge as Merge
 from palm.named_jobs.run import Run as Run

@@ -20,12 +20,10 @@ SEE_TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")
 
 
 def public() -> Iterator[tuple[str, Any]]:
-    for module in api.modules():
-        for name in module.__all__:
-            value = getattr(module, name)
-            if inspect.isclass(value) or inspect.isfunction(value):
-                yield name, value
-                yield from ((f"{name}.{member}", method) for member, method in api.members(value))
+    for name, value in api.public_values().items():
+        if inspect.isclass(value) or inspect.isfunction(value):
+            yield name, value
+            yield from ((f"{name}.{member}", method) for member, method in api.members(value))
 
 
 def parameters(value: Any) -> list[str]:
@@ -89,8 +87,7 @@ def test_a_public_name_without_a_topic_is_reported() -> None:
 
 
 def test_every_public_name_has_one_entry() -> None:
-    names = [name for module in api.modules() for name in module.__all__]
-    assert sorted(re.findall(r"(?m)^### (\w+)$", api.text())) == sorted(names)
+    assert sorted(re.findall(r"(?m)^### ([\w.]+)$", api.text())) == sorted(api.public_values())
 
 
 def test_examples_in_docstrings_compile() -> None:

@@ -314,6 +314,19 @@ def test_troubleshooting_explains_every_exported_exception() -> None:
     assert len(exceptions) > 20 and exceptions - explained == set()
 
 
+def test_exceptions_that_the_manual_names_can_be_imported_from_palm() -> None:
+    """Internals pages do not count, because users do not catch what only they name."""
+    manual = "\n".join(page.read_text(encoding="utf-8") for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
+    named = set(re.findall(r"(?:`|palm\.|errors\.|except )(\w+)", manual))
+    exceptions = {name for name, value in vars(palm.errors).items() if is_exception_of_palm(value)}
+    assert "BadRequest" in named & exceptions
+    assert (named & exceptions) - set(palm.__all__) == set()
+
+
+def is_exception_of_palm(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, Exception) and value.__module__ == "palm.errors"
+
+
 # -- statements that the code decides ---------------------------------------------------------------------------------
 
 

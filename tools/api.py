@@ -1,6 +1,9 @@
 """Generate docs/api.md from the public docstrings: `python tools/api.py`. A test fails if the page is out of date.
 
 Docstrings are in Google style: a summary, paragraphs, then sections such as `Args:`, `Returns:` and `Raises:`.
+
+Commands, the gateway and scenario files have no Python names. Their reference is in the docstrings of the modules that
+implement them, as Markdown that starts at the first `### ` heading.
 """
 
 from __future__ import annotations
@@ -8,16 +11,17 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
+from importlib import import_module
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Iterator
 
 PAGE = Path(__file__).parents[1] / "docs" / "api.md"
 
 HEAD = """# API reference
 
-Everything that you can import from `palm` and `palm.testing`. The "Testing" topics are in `palm.testing`.
-Signatures are shown without type annotations. This page is generated from the docstrings by `python tools/api.py`.
+Everything that you can import from `palm`, `palm.testing`, `palm.django` and `palm.otel`, and the details of the
+commands, the gateway and scenario files. The "Testing" topics are in `palm.testing`. Signatures are shown without type
+annotations. This page is generated from the docstrings by `python tools/api.py`.
 """
 
 TOPICS = {
@@ -26,11 +30,14 @@ TOPICS = {
     "Other kinds of server": "MapReduceServer ReduceServer ScatterGatherServer PartFailed SourceServer SinkServer "
     "ButterflyServer",
     "Headers and middleware": "middleware ServerCall ClientCall",
+    "Tracing": "otel.configure otel.instrument otel.uninstrument",
     "Background tasks": "Task AsyncTask TaskInfo TaskTry Schedule",
-    "Named jobs": "Run NamedJobs",
+    "Named jobs": "Run NamedJobs JobInfo",
     "Sources and sinks": "Files Query Table Kafka Merge Connector Batch Record RecordBatch Unreadable",
     "Streams": "KeyedServer TimedServer StreamState WindowedServer Window WindowResult FailedEvent",
     "Key-value stores": "Store AsyncStore",
+    "Django": "django.task django.cancel django.set_progress django.get_progress django.Backend django.Server "
+    "django.testing.start_workers",
     "Exceptions": "PalmError",
     "Testing in the simulator": "Simulation simulate Harness Link Rollout explore WeakTestWarning",
     "Testing with Hypothesis": "PalmMachine payloads topologies fault_scripts inject_faults befall Crash Cut Freeze "
@@ -39,10 +46,14 @@ TOPICS = {
 }
 """The page's sections and their names, in order. Exceptions that are not listed are added to "Exceptions"."""
 
+MODULE_TOPICS: dict[str, str] = {}
+"""The sections that follow those of the names, and the modules of `palm` whose docstrings they consist of."""
+
 NOT_CONSTRUCTED = (
     "AsyncStore",
     "AsyncTask",
     "Job",
+    "JobInfo",
     "Ledger",
     "NamedJobs",
     "Rollout",
@@ -52,6 +63,8 @@ NOT_CONSTRUCTED = (
     "Task",
     "TaskInfo",
     "TaskTry",
+    "django.Backend",
+    "django.Server",
 )
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 
@@ -60,18 +73,22 @@ FIRST_MEMBERS = ("call", "map", "run", "enqueue")
 
 LISTS = ("Args", "Attributes", "Raises")
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
+ENTRY = re.compile(r"^### (.+)$", re.MULTILINE)
 ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
 
 
 def text() -> str:
     """Return the whole page."""
-    values = {name: getattr(module, name) for module in modules() for name in module.__all__}
+    values = public_values()
     topics = group_by_topic(values)
     parts = [HEAD, _contents(topics)]
     for title, names in topics.items():
         parts.append(f"## {title}\n")
         for name in names:
             parts += _entry(name, values[name])
+    for title, modules in MODULE_TOPICS.items():
+        parts.append(f"## {title}\n")
+        parts += map(_reference_in, modules.split())
     return "\n".join(parts)
 
 
@@ -90,11 +107,18 @@ def group_by_topic(values: dict[str, Any]) -> dict[str, list[str]]:
     return topics
 
 
-def modules() -> list[ModuleType]:
+def public_values() -> dict[str, Any]:
+    """Return each public object by its heading. Integrations have a prefix, since `task` and `Task` would clash."""
     import palm
+    import palm.django.testing
+    import palm.otel
     import palm.testing
 
-    return [palm, palm.testing]
+    values = {}
+    for module, prefix in ((palm, ""), (palm.testing, ""), (palm.django, "django."), (palm.otel, "otel.")):
+        values |= {prefix + name: getattr(module, name) for name in module.__all__}
+    values["django.testing.start_workers"] = palm.django.testing.start_workers
+    return values
 
 
 def members(owner: object) -> Iterator[tuple[str, Any]]:
@@ -102,6 +126,8 @@ def members(owner: object) -> Iterator[tuple[str, Any]]:
     as "Internal:".
     """
     if not inspect.isclass(owner) or issubclass(owner, Exception):
+        return
+    if owner.__module__.startswith("palm.django."):  # only Django and PALM call their methods
         return
     parts = [owner, *(base for base in owner.__bases__ if base.__name__.endswith("Methods"))]
     for name, value in (item for part in parts for item in vars(part).items()):
@@ -119,9 +145,25 @@ def sections(value: object) -> dict[str, str]:
 def _contents(topics: dict[str, list[str]]) -> str:
     table = "| Topic | Names |\n| --- | --- |\n"
     for title, names in topics.items():
-        links = ", ".join(f"[{name}](#{name.lower()})" for name in names)
-        table += f"| {title} | {links} |\n"
+        table += f"| {title} | {_links(names)} |\n"
+    for title, modules in MODULE_TOPICS.items():
+        section = "\n".join(map(_reference_in, modules.split()))
+        table += f"| {title} | {_links(ENTRY.findall(section))} |\n"
     return table
+
+
+def _links(headings: list[str]) -> str:
+    return ", ".join(f"[{heading}](#{_anchor(heading)})" for heading in headings)
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def _reference_in(module: str) -> str:
+    """Return the part of a module's docstring that is written for users."""
+    docstring = _docstring(import_module(f"palm.{module}"))
+    return docstring[docstring.index("\n### ") + 1 :]
 
 
 def _is_exception(value: Any) -> bool:

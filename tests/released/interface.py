@@ -47,6 +47,8 @@ def documented_names() -> Iterator[str]:
     module = ""
     for entry in re.split(r"(?m)^(?=#{2,4} )", REFERENCE.read_text())[1:]:
         level, heading, body = re.split(r" |\n\n", entry, maxsplit=2)
+        if (level, heading) == ("##", "Commands"):  # the remaining sections describe no Python names
+            return
         if level == "##":
             module = "palm.testing" if heading == "Testing" else "palm"
             continue
