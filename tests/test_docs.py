@@ -231,9 +231,10 @@ def schema_terms(shape: object) -> set[str]:
     return words | schema_terms([one for key, one in shape.items() if key not in ("enum", "const")])
 
 
-def test_scenarios_page_documents_the_whole_schema() -> None:
+def test_reference_documents_the_whole_schema_of_scenarios() -> None:
     """Every key, action, check and event is mentioned."""
-    mentioned = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", prose(SCENARIOS)))))
+    section = _BLOCK.sub("", api.text()).partition("\n## Scenario files\n")[2]
+    mentioned = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", section))))
     assert schema_terms(schema()) - mentioned == set()
 
 
@@ -241,6 +242,15 @@ def test_example_of_the_scenarios_page_passes() -> None:
     (text,) = blocks(SCENARIOS, "yaml")
     result = run(parse(text, str(ROOT / "scenario.yaml")), 1)
     assert result.verdict.name == "HOLDS", result
+
+
+def test_script_and_chaos_of_the_scenarios_page_fit_its_example() -> None:
+    (example,) = blocks(SCENARIOS, "yaml")
+    without_script = example.partition("script:")[0] + "expect: {finally: [{check: exactly-once, job: main}]}\n"
+    alternatives = [text for text in blocks(SCENARIOS, "text") if text.startswith(("script:", "chaos:"))]
+    assert len(alternatives) == 2
+    for alternative in alternatives:
+        parse(without_script + alternative, str(ROOT / "scenario.yaml"))
 
 
 # -- the command line -------------------------------------------------------------------------------------------------

@@ -46,7 +46,14 @@ TOPICS = {
 }
 """The page's sections and their names, in order. Exceptions that are not listed are added to "Exceptions"."""
 
-MODULE_TOPICS: dict[str, str] = {}
+MODULE_TOPICS = {
+    "Commands": "cli.gateway cli.simulate",
+    "The gateway": "gateway.app gateway.problems gateway.upload gateway.tasks gateway.task_access gateway.redaction "
+    "gateway.memory",
+    "Scenario files": "scenario.model scenario.distributions scenario.world scenario.jobs scenario.programs "
+    "scenario.stores scenario.script scenario.actions.links scenario.actions.processes scenario.actions.registry "
+    "scenario.actions.clients scenario.actions.services scenario.chaos scenario.expectations",
+}
 """The sections that follow those of the names, and the modules of `palm` whose docstrings they consist of."""
 
 NOT_CONSTRUCTED = (
