@@ -186,6 +186,8 @@ class Folders(Destination):
 class Records(Destination):
     """A topic whose keys are the results' ids, a field of theirs, or those of `Kafka.record`."""
 
+    is_fenced = True
+
     def __init__(self, rng: Random, topics: Topics, keys: str) -> None:
         super().__init__(rng)
         self.topics, self.keys, self.partition = topics, keys, rng.choice([None, 0, 2])

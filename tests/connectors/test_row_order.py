@@ -102,3 +102,17 @@ def test_process_that_has_lost_its_stream_does_not_record_a_newest_result(job):
     with closing(topics.sink("totals", key="k")) as sink, pytest.raises(JobTakenOver):
         sink.open(job._replace(check_owner=check_owner))
         sink.write(output_of({"k": "tea", "v": 1}, ranks=[1]))
+
+
+@pytest.mark.parametrize("order", [{}, {"ranks": [1]}, {"sequences": [1]}], ids=["in order", "ranks", "sequences"])
+@pytest.mark.parametrize("key", [None, "k"])
+def test_process_that_has_lost_its_job_produces_no_record(job, key, order):
+    def check_owner(tx):
+        raise JobTakenOver("taken over")
+
+    topics = Topics()
+    with closing(topics.sink("totals", key=key, config={"enable.idempotence": False})) as sink:
+        sink.open(job._replace(check_owner=check_owner))
+        with pytest.raises(JobTakenOver):
+            sink.write(Output("1", ["a"], [b'{"k": "tea"}'], **order))
+    assert topics.read("totals") == []

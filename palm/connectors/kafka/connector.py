@@ -49,6 +49,10 @@ class Kafka(Connector):
     As a sink, it writes each result at least once, with a stable id in the header `palm-id`. The last record of a
     key is its last result in source order: if an earlier result arrives later, the newest is written again after it.
 
+    The sink checks that its process still owns the job just before it produces. Kafka itself does not fence a replaced
+    owner. If the owner freezes, or is cut off from the brokers, after that check and before they have the records,
+    these can arrive after the next owner's. A compacted topic then keeps the older result until the key's next one.
+
     A source stops its job with an error if retention deletes records before it has read them, or if the topic is
     deleted and created again. In a sink, a result above the topic's `max.message.bytes` fails alone. A retried result
     is skipped, with a warning, if its key has a newer result that the journal no longer keeps.

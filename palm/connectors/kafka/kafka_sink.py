@@ -89,6 +89,7 @@ class KafkaSink:
             ids, repeats = self._arrange(order, records, output)
         else:
             ids, repeats = order.arrange(records, output.ranks)
+        self._check_owner()
         for id in ids:
             if id not in self._written:
                 self._produce(records[id], partial(on_delivery, id))
@@ -101,6 +102,12 @@ class KafkaSink:
             raise library().KafkaException(error)
         order.save(None)  # if the process dies first, the job repeats this output before it writes another
         self._written -= records.keys()
+
+    def _check_owner(self) -> None:
+        """Raise JobTakenOver if another process runs the job, because its records may be newer than these."""
+        if self._job.check_owner is not None:
+            with self._job.journal.transaction(read_only=True) as tx:
+                self._job.check_owner(tx)
 
     def _arrange(
         self, order: RowOrder, records: dict[str, OutgoingRecord], output: Output
@@ -169,6 +176,7 @@ class KafkaSink:
             produce(**options)
         except BufferError:
             self._producer.flush()
+            self._check_owner()  # the wait may have been long
             produce(**options)
 
 
