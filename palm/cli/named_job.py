@@ -6,7 +6,9 @@ import argparse
 import json
 import logging
 import os
+import signal
 import sys
+import threading
 from contextlib import closing, contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Iterator
@@ -102,6 +104,39 @@ def run(args: argparse.Namespace) -> int:
     The exit code is 0 if every message was delivered, 1 if a message, a result or the job failed, and 2 if the options
     are invalid. For an incremental job, only the failures since its last finished run count.
     """
+    with _interrupting_on_sigterm():
+        return _run(args)
+
+
+@contextmanager
+def _interrupting_on_sigterm() -> Iterator[None]:
+    """Make SIGTERM stop the job as Ctrl-C does, so that a standby need not wait for missing heartbeats.
+
+    The process then still dies of the signal, which service managers take for a clean stop.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
+        yield
+        return
+    is_terminated = False
+
+    def on_sigterm(*_: object) -> None:
+        nonlocal is_terminated
+        if not is_terminated:  # one request can deliver the signal twice, as `timeout` does
+            is_terminated = True
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGTERM, on_sigterm)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if is_terminated:
+            signal.raise_signal(signal.SIGTERM)
+            os._exit(128 + signal.SIGTERM)  # a container's init process does not die of it
+
+
+def _run(args: argparse.Namespace) -> int:
     try:
         _check(args)
         source, sinks = _source(args), _sinks(args)
