@@ -34,7 +34,7 @@ def problems(name: str, value: Any) -> Iterator[str]:
     if not value.__doc__:
         yield "no docstring"
         return
-    if isinstance(value, property) or name in api.NOT_CONSTRUCTED:
+    if isinstance(value, api.PROPERTIES) or name in api.NOT_CONSTRUCTED:
         return
     if inspect.isclass(value) and issubclass(value, Exception):
         return

@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Iterator
@@ -47,7 +48,8 @@ TOPICS = {
 """The page's sections and their names, in order. Exceptions that are not listed are added to "Exceptions"."""
 
 MODULE_TOPICS = {
-    "Commands": "cli.gateway cli.simulate",
+    "Commands and limits": "cli.run cli.gateway cli.health cli.dlq cli.secure cli.registry cli.simulate cli.options "
+    "server.other_languages core.limits",
     "The gateway": "gateway.app gateway.problems gateway.upload gateway.tasks gateway.task_access gateway.redaction "
     "gateway.memory",
     "Scenario files": "scenario.model scenario.distributions scenario.world scenario.jobs scenario.programs "
@@ -78,6 +80,7 @@ NOT_CONSTRUCTED = (
 FIRST_MEMBERS = ("call", "map", "run", "enqueue")
 """The recommended ways to send work, which come before a client's other members."""
 
+PROPERTIES = (property, cached_property)
 LISTS = ("Args", "Attributes", "Raises")
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
 ENTRY = re.compile(r"^### (.+)$", re.MULTILINE)
@@ -139,7 +142,7 @@ def members(owner: object) -> Iterator[tuple[str, Any]]:
     parts = [owner, *(base for base in owner.__bases__ if base.__name__.endswith("Methods"))]
     for name, value in (item for part in parts for item in vars(part).items()):
         value = getattr(value, "__func__", value)
-        is_member = inspect.isfunction(value) or isinstance(value, property)
+        is_member = inspect.isfunction(value) or isinstance(value, PROPERTIES)
         if is_member and not name.startswith("_") and not (value.__doc__ or "").startswith("Internal:"):
             yield name, value
 
@@ -188,7 +191,7 @@ def _entry(name: str, value: Any) -> Iterator[str]:
     for member, method in sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])):
         if method.__doc__:
             yield f"#### {name}.{member}\n"
-            if not isinstance(method, property):
+            if not isinstance(method, PROPERTIES):
                 yield _signature(member, method)
             yield _markdown(method)
 

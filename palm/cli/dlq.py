@@ -1,4 +1,11 @@
-"""`palm dlq`: list, show, replay or purge the dead letters that clients have saved on this machine or in a journal."""
+"""`palm dlq`: list, show, replay or purge the dead letters that clients have saved on this machine or in a journal.
+
+### palm dlq
+
+A dead letter has the message's payload, headers, route and attempts. If the client's journal cannot be written, the
+letter goes to the local file instead. With `--journal URL`, the command reads both, and adds 1,000,000,000 to the ids
+of those in the file. Beyond 10,000 letters or 256 MiB, the oldest are deleted.
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ and those in `finally` at the end of the run.
 | `deadline-honest` | always, finally | `job`, `grace` | each message ended by its deadline, and none too early |
 | `latency` | finally | `job`, `p50`, `p99`, `outside` | latencies were that low, outside the listed steps |
 | `goodput` | finally | `job`, `least`, `during` | at least that many results arrived per second |
-| `no-orphans` | finally | none | a finished job leaked no task, window, link, lease or state |
+| `no-orphans` | finally | none | no task, window, link, lease or state of a finished job was leaked |
 | `registered` | eventually | `servers`, `within`, `after` | all instances are running and registered |
 | `converged` | eventually | `within`, `after` | every process has an up-to-date view of the registry |
 | `stale-route` | always, finally | `within`, `server` | a deregistered instance handles no more messages |

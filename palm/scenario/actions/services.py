@@ -7,7 +7,8 @@ Service and I/O faults can be injected only in the simulator.
 `service.down`, `service.slow` (with the delay in `by`) and `service.lose-replies` take the name of a `service` and a
 duration in `for`. They work like the [methods of `sim`](simulated-services.md#faults-of-a-service).
 
-`intercept` injects one fault at an [effect](simulated-services.md) of a server, and has these keys:
+`intercept` injects one fault at an [effect](simulated-services.md) of a server. Unlike `point`, it needs no
+`self.mark` calls in your code.
 
 | Key | Meaning |
 | --- | --- |

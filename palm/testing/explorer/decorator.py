@@ -113,6 +113,13 @@ def explore(
     The first run, with its imports and migrations, does not count against the budget. Neither do the fixtures of later
     runs, until each kind of fault has been tried at each source line. Anything that the test's body repeats in every
     run counts.
+
+    Constructors, `on_start` and background threads have steps too. A global that the test file or `conftest.py` names,
+    directly or through a function that it calls, is shared by all instances and the test. If you call the test without
+    pytest, put the name of the run to replay in the variable `PALM_REPLAY`.
+
+    `@given` can go above or below `@explore`, but `st.data()` is not supported. It generates 20 examples unless you set
+    `max_examples`. Each case of `parametrize` gets its own budget. `pytest --cov` works without further settings.
     """
     for fault in [faults] if isinstance(faults, str) else faults:
         if fault not in FAULTS:
