@@ -46,6 +46,7 @@ from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.outbox import output_id, write_isolating_rejections
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.pruning import allow_pruning
+from palm.named_jobs.queues import UnsavedInputs
 from palm.named_jobs.ranks import Ranks
 from palm.named_jobs.records import (
     BYTES,
@@ -58,7 +59,8 @@ from palm.named_jobs.records import (
     select_ids,
 )
 from palm.named_jobs.rejections import MessageResults, save_emitted, save_rejections, take_queued_results
-from palm.named_jobs.shared_state import OpenChunk, SharedState, UnsavedInputs
+from palm.named_jobs.run_state import OpenChunk, OpenMessages
+from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import select_records
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
@@ -119,12 +121,12 @@ class Commit:
         self._shared = shared
         self._claim = claim
         self._id = claim.job.id
-        self._number = shared.commits + 1
-        with shared.changed:
-            self._unsaved, shared.unsaved = shared.unsaved, None
-            self._progress, shared.progress = shared.progress, []
-            shared.progress_count = shared.progress_bytes = 0
-            shared.changed.notify_all()
+        self._number = shared.journal.commits + 1
+        with shared.threads.changed:
+            self._unsaved = shared.input_queue.unsaved
+            shared.input_queue.unsaved = None
+            self._progress = shared.outcome_queue.take_reports()
+            shared.threads.changed.notify_all()
         self._chunks = [] if self._unsaved is None else _chunks_of(self._unsaved, claim.sent, claim.job.prefix)
         self._sequences, self._endings = _in_order(self._progress)
         self._emitted = [pair for progress in self._progress for pair in progress.emitted]
@@ -135,14 +137,14 @@ class Commit:
         """The endings of retried messages by sequence number, in ascending order. They are not in `_endings`."""
         self._by_chunk = self._group_by_chunk()
         self._has_sinks = bool(claim.journal_sinks or claim.external_sinks)
-        self._can_replay = not (shared.pending_opens or shared.is_draining)
+        self._can_replay = not (shared.threads.pending_opens or shared.threads.is_draining)
         """Whether the sinks are open, and their writers are not about to finish."""
-        if self._has_sinks and shared.types.has_untyped_results():
+        if self._has_sinks and shared.traits.types.has_untyped_results():
             results = self._all_endings()
             if not self._has_single_results:
                 results = list(chain.from_iterable(map(results_of, results)))
-            shared.types.add_results(results)
-        self._types = shared.types.dump()
+            shared.traits.types.add_results(results)
+        self._types = shared.traits.types.dump()
 
         # `write` sets these for `publish`.
         self._outbox_bytes: dict[int, int] = {}
@@ -164,7 +166,7 @@ class Commit:
         for progress in self._progress:
             if progress.write is not None:
                 progress.write(tx)
-        self._shared.types.save(tx, self._id, self._types)
+        self._shared.traits.types.save(tx, self._id, self._types)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
         rejected = self._write_sinks(tx)
@@ -181,7 +183,7 @@ class Commit:
                 *(counts[column] for column in ("sent", "delivered", "failed", "expired", "dead_lettered")),
                 json.dumps(position),
                 int(is_read),
-                self._shared.acked,
+                self._shared.open_messages.acked,
                 self._form.value,
                 self._id,
             ],
@@ -190,39 +192,39 @@ class Commit:
     def publish(self) -> None:
         """Make the effects visible to the other threads. Call this once, after the transaction has committed."""
         shared, claim = self._shared, self._claim
-        with shared.changed:
+        with shared.threads.changed:
             for start, part in self._by_chunk.items():
-                chunk = shared.open_chunks[start]
+                chunk = shared.open_messages.chunks[start]
                 chunk.remaining -= part.stop - part.start
                 if not chunk.remaining:
-                    del shared.open_chunks[start]
+                    del shared.open_messages.chunks[start]
             for sequence in self._retried:
-                del shared.retrying[sequence]
+                del shared.open_messages.retrying[sequence]
             if self._unsaved is not None:
                 self._publish_inputs(self._unsaved)
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
-            claim.form, shared.types.saved = self._form, self._types
+            claim.form, shared.traits.types.saved = self._form, self._types
             claim.has_output |= self._has_output
             claim.replayed_at = self._replayed_at
-            shared.ackable = ackable_position(shared, claim)
-            shared.commits, shared.retries = self._number, self._retries
-            shared.committed += len(self._progress)
-            shared.changed.notify_all()
+            shared.open_messages.ackable = ackable_position(shared.open_messages, claim)
+            shared.journal.commits, shared.journal.retries = self._number, self._retries
+            shared.outcome_queue.mark_committed(self._progress)
+            shared.threads.changed.notify_all()
 
     def _publish_inputs(self, unsaved: UnsavedInputs) -> None:
         shared, claim = self._shared, self._claim
         # Unreadable records have already failed, so the sender will never take them out of the backlog.
-        shared.add_backlog([unsaved.payloads[sequence - claim.sent] for sequence in unsaved.unreadable], -1)
+        shared.input_queue.remove_backlog([unsaved.payloads[sequence - claim.sent] for sequence in unsaved.unreadable])
         for chunk in self._chunks:
             readable = self._readable(chunk)
             if readable:
                 # Only the position before all the new inputs is known, so every chunk gets that one.
-                shared.open_chunks[chunk.start] = OpenChunk(claim.position, chunk.ids, len(readable))
-                shared.ready.append(chunk.inputs(readable))
+                shared.open_messages.chunks[chunk.start] = OpenChunk(claim.position, chunk.ids, len(readable))
+                shared.input_queue.ready.append(chunk.inputs(readable))
         claim.sent += len(unsaved.payloads)
         claim.position = unsaved.position
-        claim.is_read = shared.has_all_inputs = unsaved.is_last
+        claim.is_read = shared.input_queue.has_all_inputs = unsaved.is_last
 
     def _fence(self, tx: Transaction) -> bool:
         """Lock the job's row, and check that this process still owns the job.
@@ -278,7 +280,7 @@ class Commit:
 
     def _take_retried(self) -> dict[int, Ending]:
         """Remove the endings of retried messages from `_sequences` and `_endings`, and return them."""
-        retrying = self._shared.retrying
+        retrying = self._shared.open_messages.retrying
         if not retrying:
             return {}
         endings = dict(zip(self._sequences, self._endings, strict=True))
@@ -295,7 +297,7 @@ class Commit:
         number.
         """
         sequences = self._sequences
-        chunks = self._shared.open_chunks
+        chunks = self._shared.open_messages.chunks
         if not sequences:
             return {}
         starts = list(chunks)
@@ -320,16 +322,16 @@ class Commit:
         groups = {start: (self._sequences[part], self._endings[part]) for start, part in self._by_chunk.items()}
         # Close chunks before the retried messages are added, because `remaining` does not count those.
         for start, (sequences, _) in groups.items():
-            if len(sequences) == shared.open_chunks[start].remaining:
+            if len(sequences) == shared.open_messages.chunks[start].remaining:
                 tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
         for sequence, ending in retried.items():
-            sequences, endings = groups.setdefault(shared.retrying[sequence].start, ([], []))
+            sequences, endings = groups.setdefault(shared.open_messages.retrying[sequence].start, ([], []))
             sequences.append(sequence)
             endings.append(ending)
         if retried:  # those that have failed again get a new row below
             rows = [(self._id, sequence) for sequence in retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
-            allow_pruning(tx, self._id, {shared.retrying[sequence].start for sequence in retried})
+            allow_pruning(tx, self._id, {shared.open_messages.retrying[sequence].start for sequence in retried})
 
         for start, (sequences, endings) in groups.items():
             if errors:
@@ -360,7 +362,7 @@ class Commit:
 
         Returns the error for each message whose results were rejected, by sequence number.
         """
-        claim, retrying = self._claim, self._shared.retrying
+        claim, retrying = self._claim, self._shared.open_messages.retrying
         messages = self._results() if self._has_sinks else []
         replays: list[_Replay] = []
         has_new_retry_request = claim.replayed_at != self._retries
@@ -380,9 +382,11 @@ class Commit:
         if new_messages:
             write = partial(self._write_journal_sinks, tx)
             id = output_id(self._number)
-            rejections = write_isolating_rejections(write, id, new_messages, self._form, self._shared)
+            rejections = write_isolating_rejections(
+                write, id, new_messages, self._form, self._shared.traits, self._shared.threads.warn
+            )
             if rejections:
-                rejected.update(save_rejections(tx, self._id, None, rejections, self._shared.is_stateful))
+                rejected.update(save_rejections(tx, self._id, None, rejections, self._shared.traits.is_stateful))
                 # An emitted result has no sequence number, so the key includes the id.
                 rejected_keys = {(message.sequence, message.id) for message, _ in rejections}
                 messages = [message for message in messages if (message.sequence, message.id) not in rejected_keys]
@@ -399,7 +403,7 @@ class Commit:
         try:
             for sink in self._claim.journal_sinks:
                 sink.write_in(tx, output)
-            if self._shared.core.journal.dialect == "postgresql":  # check now, or the whole commit would fail
+            if self._shared.journal.dialect == "postgresql":  # check now, or the whole commit would fail
                 tx.execute("SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED")
             elif violations is not None and tx.execute(_COUNT_VIOLATIONS) > violations:
                 raise ResultRejected("FOREIGN KEY constraint failed")
@@ -462,9 +466,9 @@ class Commit:
         """Return the endings that have results, with their sequence numbers and ids."""
         shared = self._shared
         emitted_ids = [id for id, _ in self._emitted]
-        ids = [shared.retrying[sequence].id for sequence in self._retried]
+        ids = [shared.open_messages.retrying[sequence].id for sequence in self._retried]
         for start, part in self._by_chunk.items():
-            ids += select_ids(shared.open_chunks[start].ids, start, self._sequences[part])
+            ids += select_ids(shared.open_messages.chunks[start].ids, start, self._sequences[part])
         ids += emitted_ids
         sequences = chain(self._retried, self._sequences, repeat(None))
         ranks = dict[int | str, Ranks]()
@@ -479,12 +483,12 @@ class Commit:
         return messages
 
 
-def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:
+def ackable_position(open_messages: OpenMessages, claim: Claim) -> tuple[int, Any]:
     """Return how far the source can be acknowledged, as a sequence number and a source position.
 
     The source can be acknowledged up to the start of the oldest input chunk that still has an unfinished message.
     """
-    for start, chunk in shared.open_chunks.items():
+    for start, chunk in open_messages.chunks.items():
         return start, chunk.previous_position
     return claim.sent, claim.position
 

@@ -11,9 +11,9 @@ from typing import Any, Protocol
 
 from palm.core.message import Instance
 from palm.named_jobs.connector import Batch, Connector, JobContext
+from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.sender import SendOptions
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.shared_state import SharedState
 
 RETRY_CHECK_INTERVAL_S = 1.0
 """How long the job's reader waits for the engine before it looks for retries again."""
@@ -49,37 +49,36 @@ class DirectRun:
     """
 
     def __init__(
-        self, engine: DirectEngine, shared: SharedState, job: JobContext, options: SendOptions, *, is_read: bool
+        self, engine: DirectEngine, threads: JobThreads, job: JobContext, options: SendOptions, *, is_read: bool
     ) -> None:
         """`is_read` says that an earlier run has finished the input, so that only retries are left."""
         self.job = job
         self.options = options
-        self.records = _NoRecords(shared)
+        self.records = _NoRecords(threads)
         self.has_workers_busy = False
         self.is_interrupted = False
         self._gives_up_at = 0.0
         self._engine = engine
-        self._shared = shared
+        self._threads = threads
         self._is_read = is_read
 
     def start(self, context: SenderContext, instance: Instance) -> None:
         """Start the engine, given any instance of the route's server."""
         self._engine.prepare(context, instance)
         if not self._is_read:
-            self._shared.spawn("reader", lambda: self._run(context))
+            self._threads.spawn("reader", lambda: self._run(context))
 
     def wind_down(self) -> bool:
         """Interrupt the engine, unless that has been done. Returns whether the run can stop now."""
-        with self._shared.changed:
+        with self._threads.changed:
             if not self.is_interrupted:
                 self.is_interrupted = True
                 self._gives_up_at = time.monotonic() + WIND_DOWN_S
-                self._shared.changed.notify_all()
+                self._threads.changed.notify_all()
         return not self.has_workers_busy or time.monotonic() >= self._gives_up_at
 
     def _run(self, context: SenderContext) -> None:
-        shared = self._shared
-        shared.wait(lambda: not shared.pending_opens)
+        self._threads.wait_until_opened()
         if self._engine.run(self, context):
             self.records.end()
         self.has_workers_busy = False
@@ -88,17 +87,17 @@ class DirectRun:
 class _NoRecords(Connector):
     """A source that is empty, and stays open until `end` is called. No row of a direct job passes through a client."""
 
-    def __init__(self, shared: SharedState) -> None:
-        self._shared = shared
+    def __init__(self, threads: JobThreads) -> None:
+        self._threads = threads
         self._has_ended = False
 
     def end(self) -> None:
-        with self._shared.changed:
+        with self._threads.changed:
             self._has_ended = True
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
 
     def read(self, position: Any) -> Batch | None:
-        if self._shared.wait(lambda: self._has_ended, RETRY_CHECK_INTERVAL_S):
+        if self._threads.wait(lambda: self._has_ended, RETRY_CHECK_INTERVAL_S):
             return None
         return Batch((), position)
 

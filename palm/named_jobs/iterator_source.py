@@ -4,7 +4,7 @@ A generator may block for any length of time between two items, and may hold a c
 It therefore gets a thread of its own, on which it is skipped, read and closed. That thread puts each item in a buffer
 at once, and `read` takes whatever is there.
 
-The two threads wait for each other in three steps, all under the lock `SharedState.changed`:
+The two threads wait for each other in three steps, all under the lock `JobThreads.changed`:
 
 1. `start` waits until the iterator's thread has skipped what earlier runs have read (`_has_skipped`).
 2. That thread waits for the first `read` (`_is_wanted`), so that a run that fails to start uses up no item.
@@ -28,7 +28,7 @@ from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.marks import remove_marks
 
 if TYPE_CHECKING:
-    from palm.named_jobs.shared_state import SharedState
+    from palm.named_jobs.job_threads import JobThreads
 
 BATCH_RECORDS = 2048
 BATCH_BYTES = 1 << 20
@@ -61,26 +61,26 @@ class IterableSource(Connector):
             self._skip(iterator, position, expects_end=True)
         self._has_ended = True
 
-    def start(self, shared: SharedState, position: list[int] | None, is_read: bool) -> None:
+    def start(self, threads: JobThreads, position: list[int] | None, is_read: bool) -> None:
         """Start the iterator's thread, and wait until it has skipped the items that earlier runs have read. If those
         have changed, the job stops with JobChanged.
         """
-        self._shared = shared
+        self._threads = threads
         if is_read:
             self.check_finished(position)
             return
-        shared.spawn("iterator", partial(self._iterate, position))
-        shared.wait(lambda: self._has_skipped)
+        threads.spawn("iterator", partial(self._iterate, position))
+        threads.wait(lambda: self._has_skipped)
 
     def read(self, position: list[int] | None) -> Batch | None:
         """Return the buffered items, an empty batch if none has come for a while, or None after the last item."""
-        shared = self._shared
-        with shared.changed:
+        threads = self._threads
+        with threads.changed:
             if not self._is_wanted:
                 self._is_wanted = True
-                shared.changed.notify_all()
-            shared.wait(lambda: self._buffer or self._is_over, IDLE_WAIT_S)
-            shared.wait(lambda: self._is_full or self._is_over, BATCH_WAIT_S)
+                threads.changed.notify_all()
+            threads.wait(lambda: self._buffer or self._is_over, IDLE_WAIT_S)
+            threads.wait(lambda: self._is_full or self._is_over, BATCH_WAIT_S)
             if self._buffer:
                 return self._take_buffer()
             if self._error is not None:  # only now, so that the earlier items are not lost
@@ -89,7 +89,7 @@ class IterableSource(Connector):
 
     def _take_buffer(self) -> Batch:
         if self._is_full:  # the iterator's thread is waiting for room
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
         items = self._buffer
         self._buffer, self._buffer_bytes = [], 0
         return Batch(items, [self._count, self._checksum])
@@ -108,36 +108,36 @@ class IterableSource(Connector):
     # -- the iterator's thread ----------------------------------------------------------------------------------------
 
     def _iterate(self, position: list[int] | None) -> None:
-        shared = self._shared
+        threads = self._threads
         with self._iterating() as iterator:
             self._skip(iterator, position, expects_end=False)
             self._has_ended = False
-            with shared.changed:
+            with threads.changed:
                 self._has_skipped = True
-                shared.changed.notify_all()
-            shared.wait(lambda: self._is_wanted)
+                threads.changed.notify_all()
+            threads.wait(lambda: self._is_wanted)
             try:
                 self._fill_buffer(iterator)
             except Exception as error:  # raised by `read`
                 self._error = error
-        with shared.changed:
+        with threads.changed:
             self._has_ended = self._error is None
-            shared.changed.notify_all()
+            threads.changed.notify_all()
 
     def _fill_buffer(self, iterator: Iterator[Any]) -> None:
-        shared = self._shared
+        threads = self._threads
         for item in iterator:
             record = payload = item
             if type(item) is not bytes:  # it may be mutable
                 record, payload = _snapshot_of(item)
-            with shared.changed:
+            with threads.changed:
                 self._advance_position(payload)
                 self._buffer.append(record)
                 self._buffer_bytes += len(payload)
                 # `read` waits only for the first item and for a full buffer. Waking it for each item would be slow.
-                if len(self._buffer) == 1 or self._is_full or shared.is_stopping:
-                    shared.changed.notify_all()
-                    shared.wait(lambda: not self._is_full)  # raises if the job is stopping
+                if len(self._buffer) == 1 or self._is_full or threads.is_stopping:
+                    threads.changed.notify_all()
+                    threads.wait(lambda: not self._is_full)  # raises if the job is stopping
 
     @contextmanager
     def _iterating(self) -> Iterator[Iterator[Any]]:

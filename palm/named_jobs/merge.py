@@ -32,7 +32,8 @@ from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 
 if TYPE_CHECKING:
-    from palm.named_jobs.shared_state import SharedState
+    from palm.named_jobs.job_threads import JobThreads
+    from palm.named_jobs.run_state import SourceStatus
 
 MAX_PAUSE_S = 1.0
 """How long the other sources wait for the one that holds the watermark, whose records may never reach the stage."""
@@ -76,15 +77,18 @@ class Merge(Connector):
         """Internal: whether a source has had to wait for new records."""
         return any(feed.is_stream for feed in self._feeds)
 
-    def start(self, shared: SharedState, position: Any, job: JobContext) -> None:
+    def start(self, threads: JobThreads, status: SourceStatus, prefix: str, position: Any, job: JobContext) -> None:
         """Internal: start a thread for each source."""
-        self._shared = shared
+        self._threads = threads
+        self._source_status = status
+        assert job.types is not None, "a named job has types"
+        self._merged_types = job.types
         self._feeds = [
-            _Feed(shared, name, source, _Place(*(position or {}).get(name, ())), job, index)
+            _Feed(threads, prefix, name, source, _Place(*(position or {}).get(name, ())), job, index)
             for index, (name, source) in enumerate(self.sources.items())
         ]
         for feed in self._feeds:
-            shared.spawn("iterator", feed.run)
+            self._threads.spawn("iterator", feed.run)
 
     def check_finished(self, position: Any) -> None:
         """Internal: raise JobChanged if an iterator does not have the items that the finished job has read."""
@@ -94,21 +98,21 @@ class Merge(Connector):
 
     def read(self, position: Any) -> RecordBatch | None:
         """Internal: return the next batch of one of the sources."""
-        shared, feeds = self._shared, self._feeds
+        feeds = self._feeds
         if all(feed.taken.is_finished for feed in feeds):
             return None
-        with shared.changed:
-            shared.wait(self._next_feed, MAX_PAUSE_S / 10)
+        with self._threads.changed:
+            self._threads.wait(self._next_feed, MAX_PAUSE_S / 10)
             chosen = self._next_feed()
             batch = RecordBatch((), None) if chosen is None else chosen.take()
-            shared.changed.notify_all()
+            self._threads.changed.notify_all()
         if batch.payloads:
-            shared.types.add_fields({one.name: one.types.source for one in feeds})
+            self._merged_types.add_fields({one.name: one.types.source for one in feeds})
         return RecordBatch(batch.payloads, {one.name: one.taken for one in feeds}, batch.ids, batch.records)
 
     def _next_feed(self) -> _Feed | None:
         """Prefer the source that holds the watermark, because the events of the others would only have to wait."""
-        holder, now = self._shared.watermark_holder, time.monotonic()
+        holder, now = self._source_status.watermark_holder, time.monotonic()
         lagging = next((feed for feed in self._feeds if holder in feed.unread_partitions), None)
         ready = [
             feed
@@ -119,22 +123,22 @@ class Merge(Connector):
         return min(ready, key=lambda feed: feed.taken_at, default=None)
 
     def partitions(self, now: CaughtUp) -> dict[Any, CaughtUp | None]:
-        """Internal: return `SharedState.partitions`, given the number of messages so far and the time."""
+        """Internal: return `SourceStatus.partitions`, given the number of messages so far and the time."""
         return {key: caught_up for feed in self._feeds for key, caught_up in feed.partitions(now).items()}
 
     def ack(self, position: Any) -> None:
         """Internal: have each source's thread acknowledge its position."""
-        with self._shared.changed:
+        with self._threads.changed:
             for feed in self._feeds:
                 feed.ackable = _Place(*position[feed.name]).position
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
 
     def close(self) -> None:
         """Internal: have each source's thread close its source."""
-        with self._shared.changed:
+        with self._threads.changed:
             for feed in self._feeds:
                 feed.is_closing = True
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
 
 
 class _Place(NamedTuple):
@@ -150,7 +154,7 @@ class _Feed:
     """One source of a merge. `run` is its thread, and the other methods are for the reader's."""
 
     def __init__(
-        self, shared: SharedState, name: str, source: Source, place: _Place, job: JobContext, index: int
+        self, threads: JobThreads, prefix: str, name: str, source: Source, place: _Place, job: JobContext, index: int
     ) -> None:
         self._job_journal, own_journal = job.source_journal, None
         self._writes: list[Callable[[Transaction], None]] = []
@@ -163,8 +167,13 @@ class _Feed:
         """The next batch, whose position is a `_Place`."""
         self.ackable: Any = None
         self.is_closing = self.is_stream = False
-        self._shared, self._source, self._place = shared, source, place
-        self.types = shared.types.of_field(name)
+        self._threads = threads
+        self._prefix = prefix
+        self._source = source
+        self._place = place
+        assert job.types is not None, "a named job has types"
+        self._merged_types = job.types
+        self.types = self._merged_types.of_field(name)
         self._job = job._replace(types=self.types, source_journal=own_journal)
         self._acked: Any = None
         self._partitions: dict[Any, CaughtUp | None] = {(name, None): None}
@@ -220,13 +229,14 @@ class _Feed:
     # -- the source's thread ------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        shared, source, empty_reads = self._shared, self._source, 0
+        source = self._source
+        empty_reads = 0
         if isinstance(source, IterableSource):
-            source.start(shared, self._place.position, self._place.is_finished)
+            source.start(self._threads, self._place.position, self._place.is_finished)
         hooks_of(source).open(self._job)
         with closing(hooks_of(source)):
             while True:
-                shared.wait(lambda: self._is_interrupted() or self._can_read())
+                self._threads.wait(lambda: self._is_interrupted() or self._can_read())
                 is_last = self.is_closing  # read first, because the last acknowledgement comes before it
                 if self.ackable != self._acked:
                     self._acked = self.ackable
@@ -236,13 +246,13 @@ class _Feed:
                 if self._can_read():
                     empty_reads = 0 if self._fetch() else empty_reads + 1
                 if empty_reads:
-                    shared.wait(self._is_interrupted, EMPTY_READ_BACKOFF.delay_ns(empty_reads) / 1e9)
+                    self._threads.wait(self._is_interrupted, EMPTY_READ_BACKOFF.delay_ns(empty_reads) / 1e9)
 
     def _is_interrupted(self) -> bool:
         return self.is_closing or self.ackable != self._acked
 
     def _can_read(self) -> bool:
-        return self.ready is None and not (self._place.is_finished or self._shared.pending_opens)
+        return self.ready is None and not (self._place.is_finished or self._threads.pending_opens)
 
     def _fetch(self) -> bool:
         """Make the next batch ready. Returns False if the source had nothing new."""
@@ -252,9 +262,9 @@ class _Feed:
             ready = self._read()
         except Exception as error:  # raised by `take`, after which the job finishes the records that it has
             ready = error
-        with self._shared.changed:
+        with self._threads.changed:
             self.ready = ready
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
         self.is_stream |= self._place == before and not isinstance(self._source, IterableSource)
         return self._place != before
 
@@ -268,7 +278,7 @@ class _Feed:
             raise JobChanged(f"its source {name} was deleted and created again, so its position is void")
         stop = place.record_count + len(batch.payloads)
         self._place = _Place(batch.position, stop, batch.source_id or place.source_id)
-        ids = batch.ids or [f"{self._shared.prefix}{number}" for number in range(place.record_count, stop)]
+        ids = batch.ids or [f"{self._prefix}{number}" for number in range(place.record_count, stop)]
         records = {0: NO_RECORD} | dict(batch.records) if batch.payloads else {}
         records = {index: replace(record, source=name) for index, record in records.items()}
         return RecordBatch(self._wrap(batch), self._place, [f"{name}:{id}" for id in ids], records, batch.partitions)
@@ -277,7 +287,7 @@ class _Feed:
         payloads, codes, reasons = encode_payloads(batch.payloads, PAYLOAD_CEILING_BYTES)
         if self._job.sinks:
             self.types.add_values([one.value if type(one) is Snapshot else one for one in batch.payloads])
-        hint = (self._shared.types.payload() or {}).get(self.name)
+        hint = (self._merged_types.payload() or {}).get(self.name)
         wrap = partial(_as_field, msgspec.json.encode(self.name), hint and hint.type)
         return [
             Unreadable(reasons[index], payload) if index in reasons else wrap(payload, code)

@@ -12,11 +12,14 @@ import msgspec
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output, Sink
 from palm.named_jobs.iterable_sources import description_of, hooks_of
+from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
+from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
+from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
 from palm.named_jobs.records import pack_error, result_ids, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
-from palm.named_jobs.shared_state import START_RETRY_S, SharedState
+from palm.named_jobs.run_state import RouteTraits
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
 
@@ -30,29 +33,34 @@ _unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
 
 
 def write_isolating_rejections(
-    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState
+    write: Callable[[Output], None],
+    id: str,
+    messages: Sequence[MessageResults],
+    form: StringForm,
+    traits: RouteTraits,
+    warn: Callable[[str], None],
 ) -> list[Rejection]:
     """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
     the messages that cause the rejection, and return them with their errors.
     """
     try:
-        write(_output_of(id, messages, form, shared))
+        write(_output_of(id, messages, form, traits))
         return []
     except ResultRejected as error:
-        shared.has_set_aside = shared.is_stateful  # before any newer result is written
+        traits.has_set_aside = traits.is_stateful  # before any newer result is written
         if len(messages) == 1:
             error.sequence = messages[0].sequence
             if error.sequence is None:  # no ledger counts such a result
-                shared.warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
+                warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
             return [(messages[0], error)]
-    if not shared.is_stateful:  # an update must not be tried before the insert of its row
+    if not traits.is_stateful:  # an update must not be tried before the insert of its row
         messages = sorted(messages, key=lambda message: message.sequence or 0)
     half = len(messages) // 2
-    first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
-    return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
+    first = write_isolating_rejections(write, f"{id}a", messages[:half], form, traits, warn)
+    return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, traits, warn)
 
 
-def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState) -> Output:
+def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, traits: RouteTraits) -> Output:
     ids = [message.id for message in messages]
     sequences: list[Any] = [message.sequence for message in messages]
     payloads: list[Any] = [message.results for message in messages]
@@ -61,11 +69,11 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, sh
         ids = [one for message_id, group in zip(ids, groups, strict=True) for one in result_ids(message_id, len(group))]
         sequences = [sequence for sequence, group in zip(sequences, groups, strict=True) for _ in group]
         payloads = list(chain.from_iterable(groups))
-    is_ordered = shared.is_stateful or None in sequences
-    ranks = [rank for message in messages for rank in message.all_ranks()] if shared.has_set_aside else []
+    is_ordered = traits.is_stateful or None in sequences
+    ranks = [rank for message in messages for rank in message.all_ranks()] if traits.has_set_aside else []
     if len(ranks) < len(payloads):  # an earlier release has queued the results
         ranks = []
-    return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences, ranks)
+    return Output(id, ids, payloads, form, traits.types.result(), () if is_ordered else sequences, ranks)
 
 
 def output_id(commit: int) -> str:
@@ -80,56 +88,76 @@ class OutboxWriter:
     therefore has the same id and contents as the original write.
     """
 
-    def __init__(self, shared: SharedState, job: JobInfo, index: int, sink: Sink) -> None:
-        self._shared = shared
+    def __init__(
+        self,
+        job: JobInfo,
+        index: int,
+        sink: Sink,
+        *,
+        threads: JobThreads,
+        journal: JobJournal,
+        outcome_queue: OutcomeQueue,
+        outbox_bytes: OutboxBytes,
+        traits: RouteTraits,
+    ) -> None:
+        self._threads = threads
+        self._journal = journal
+        self._outcome_queue = outcome_queue
+        self._outbox_bytes = outbox_bytes
+        self._traits = traits
         self._job = job
         self._index = index
         self._key = [job.id, index]
         self._sink = sink
 
     def run(self, context: JobContext) -> None:
-        shared, sink = self._shared, hooks_of(self._sink)
-        shared.retry(partial(sink.open, context), START_RETRY_S)
+        sink = hooks_of(self._sink)
+        self._journal.retry(partial(sink.open, context), START_RETRY_S)
         with closing(sink):
-            shared.mark_opened()
-            shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
+            self._threads.mark_opened()
+            self._threads.wait_until_opened()  # until the types of the results are known
             self._write_all(sink.linger_s)
             if getattr(sink, "replaces_folder", False):  # another sink may yet stop the job, or reject every result
-                shared.wait(lambda: not any(shared.outbox_bytes.values()))
-                shared.flush()
-            shared.retry(sink.finish)
+                self._threads.wait(lambda: not any(self._outbox_bytes.values()))
+                self._outcome_queue.flush()
+            self._journal.retry(sink.finish)
 
     def _write_all(self, linger_s: float) -> None:
-        shared, outbox_bytes, index = self._shared, self._shared.outbox_bytes, self._index
-        written_commit = self._write(0, shared.transact(self._load_seal, read_only=True))
+        outbox_bytes = self._outbox_bytes
+        index = self._index
+        written_commit = self._write(0, self._journal.transact(self._load_seal, read_only=True))
         while True:
-            shared.wait(lambda: outbox_bytes[index] or shared.is_draining)
+            self._threads.wait(lambda: outbox_bytes[index] or self._threads.is_draining)
             if not outbox_bytes[index]:
-                shared.flush()
+                self._outcome_queue.flush()
                 return
-            shared.wait(lambda: outbox_bytes[index] >= MAX_OUTPUT_BYTES or shared.is_draining, linger_s)
-            last_commit = shared.transact(partial(self._choose_last_commit, written_commit), read_only=True)
-            shared.record(Progress(write=partial(self._seal, last_commit)))
-            shared.flush()
+            self._threads.wait(lambda: outbox_bytes[index] >= MAX_OUTPUT_BYTES or self._threads.is_draining, linger_s)
+            last_commit = self._journal.transact(partial(self._choose_last_commit, written_commit), read_only=True)
+            self._outcome_queue.record(Progress(write=partial(self._seal, last_commit)))
+            self._outcome_queue.flush()
             written_commit = self._write(written_commit, last_commit)
 
     def _write(self, written_commit: int, last_commit: int) -> int:
-        shared = self._shared
-        rows = shared.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
+        rows = self._journal.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
             messages = list(chain.from_iterable(_unpack_messages(data) for _, data in rows))
             rejected = write_isolating_rejections(
-                self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0]), shared
+                self._write_output,
+                output_id(last_commit),
+                messages,
+                StringForm(rows[-1][0]),
+                self._traits,
+                self._threads.warn,
             )
-            shared.record(Progress(write=partial(self._remove, last_commit, rejected)))
-            with shared.changed:
-                shared.outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
-                shared.changed.notify_all()
+            self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, rejected)))
+            with self._threads.changed:
+                self._outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
+                self._threads.changed.notify_all()
         return last_commit
 
     def _write_output(self, output: Output) -> None:
         try:
-            self._shared.retry(partial(self._sink.write, output))
+            self._journal.retry(partial(self._sink.write, output))
         except ResultRejected as error:
             raise ResultRejected(f"{description_of(self._sink)} rejected a result: {error}") from error
 
@@ -141,7 +169,7 @@ class OutboxWriter:
         rows = tx.execute(
             "SELECT number, length(data) FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
             f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
-            [*self._key, written_commit, self._shared.commits],
+            [*self._key, written_commit, self._journal.commits],
         )
         last_commit, total = written_commit, 0
         for number, size in rows:
@@ -163,7 +191,7 @@ class OutboxWriter:
         )
 
     def _remove(self, last_commit: int, rejections: list[Rejection], tx: Transaction) -> None:
-        rejected = save_rejections(tx, self._job.id, self._index, rejections, self._shared.is_stateful)
+        rejected = save_rejections(tx, self._job.id, self._index, rejections, self._traits.is_stateful)
         tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
         rows = [(self._job.id, sequence, self._index) for sequence in rejected]
         tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
-from typing import Any, Callable, Iterator, Sequence
+from typing import Any, Callable, Sequence
 
 from palm.core.backoff import Backoff
 from palm.errors import JobChanged
@@ -15,11 +15,14 @@ from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, So
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
+from palm.named_jobs.job_journal import JobJournal
+from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import CaughtUp, Inputs
+from palm.named_jobs.queues import InputQueue, UnsavedInputs
 from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfinished, unpack
-from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
+from palm.named_jobs.run_state import OpenMessages, Retry, RouteTraits, SourceStatus
 from palm.named_jobs.source_records import records_of
 from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
@@ -40,12 +43,32 @@ class Reader:
     pauses whenever the backlog of unsent inputs is full.
     """
 
-    def __init__(self, shared: SharedState, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
+    def __init__(
+        self,
+        job: JobInfo,
+        source: Source,
+        position: Any,
+        is_read: bool,
+        *,
+        threads: JobThreads,
+        journal: JobJournal,
+        input_queue: InputQueue,
+        open_messages: OpenMessages,
+        source_status: SourceStatus,
+        traits: RouteTraits,
+        max_payload_bytes: int,
+    ) -> None:
         self.is_stream = False
         """Whether a read has ever come back empty although the source was not finished. Such empty reads are typical of
         an endless stream.
         """
-        self._shared = shared
+        self._threads = threads
+        self._journal = journal
+        self._input_queue = input_queue
+        self._open_messages = open_messages
+        self._source_status = source_status
+        self._traits = traits
+        self._max_payload_bytes = max_payload_bytes
         self._job = job
         self._source = source
         self._position = position
@@ -64,35 +87,34 @@ class Reader:
         """
 
     def run(self, context: JobContext) -> None:
-        source, shared = self._source, self._shared
+        source = self._source
         if not isinstance(context.source, FileConnector):
             self._must_warn_if_endless = any(getattr(sink, "replaces_folder", False) for sink in context.sinks)
         if is_incremental(source):
-            journal = SourceJournal(self._job.id, partial(shared.transact, read_only=True), self._writes.append)
+            journal = SourceJournal(self._job.id, partial(self._journal.transact, read_only=True), self._writes.append)
             context = context._replace(source_journal=journal)
         if isinstance(source, IterableSource):
-            source.start(shared, self._position, self._is_read)
+            source.start(self._threads, self._position, self._is_read)
         if isinstance(source, Merge):
-            source.start(shared, self._position, context)
+            source.start(self._threads, self._source_status, self._job.prefix, self._position, context)
         hooks_of(source).open(context)
         with closing(hooks_of(source)):
-            shared.wait(lambda: not shared.pending_opens)
+            self._threads.wait_until_opened()
             self._resume()
             self._read_all()
-            while not shared.is_draining:
+            while not self._threads.is_draining:
                 self._ack()
-                shared.wait(lambda: shared.is_draining or self._can_ack())
+                self._threads.wait(lambda: self._threads.is_draining or self._can_ack())
             self._ack()
 
     # -- messages that are already in the journal ---------------------------------------------------------------------
 
     def _resume(self) -> None:
-        shared = self._shared
-        for start, open_chunk in list(shared.open_chunks.items()):
-            chunk, sequences = shared.transact(partial(self._load_unfinished, start), read_only=True)
+        for start, open_chunk in list(self._open_messages.chunks.items()):
+            chunk, sequences = self._journal.transact(partial(self._load_unfinished, start), read_only=True)
             open_chunk.ids, open_chunk.remaining = chunk.ids, len(sequences)
             self._queue_inputs(chunk.inputs(sequences))
-        for stop, ids in shared.transact(self._load_ids, read_only=True):
+        for stop, ids in self._journal.transact(self._load_ids, read_only=True):
             self._remember_ids(stop, unpack(ids))
 
     def _load_unfinished(self, start: int, tx: Transaction) -> tuple[Chunk, list[int]]:
@@ -102,27 +124,27 @@ class Reader:
     def _load_ids(self, tx: Transaction) -> list[Any]:
         return tx.execute(
             "SELECT stop, ids FROM palm_inputs WHERE job = ? AND start >= ? AND ids IS NOT NULL ORDER BY start",
-            [self._job.id, self._shared.acked - MAX_REMEMBERED_IDS],
+            [self._job.id, self._open_messages.acked - MAX_REMEMBERED_IDS],
         )
 
     def _queue_retries(self) -> None:
-        shared, next_sequence = self._shared, 0
-        self._retries = shared.retries
+        next_sequence = 0
+        self._retries = self._journal.retries
         while True:
-            with shared.changed:
+            with self._threads.changed:
                 # Copy the set before the query. Otherwise a retry that finishes during the query would be sent twice.
-                running = set(shared.retrying)
-            retry_chunk = shared.transact(partial(self._load_retries, next_sequence), read_only=True)
+                running = set(self._open_messages.retrying)
+            retry_chunk = self._journal.transact(partial(self._load_retries, next_sequence), read_only=True)
             if retry_chunk is None:
                 return
             chunk, queued, had_results = retry_chunk
             retries = {
                 sequence: Retry(chunk.ids[sequence - chunk.start], chunk.start, sequence in had_results)
                 for sequence in queued
-                if sequence not in running and sequence not in shared.postponed
+                if sequence not in running and sequence not in self._open_messages.postponed
             }
-            with shared.changed:
-                shared.retrying.update(retries)
+            with self._threads.changed:
+                self._open_messages.retrying.update(retries)
             self._queue_inputs(chunk.inputs(list(retries)))
             next_sequence = chunk.sequences.stop
 
@@ -136,24 +158,19 @@ class Reader:
         return chunk, sorted(sequence for (sequence,) in rows), set(load_results(tx, job.id, chunk.start))
 
     def _queue_inputs(self, inputs: Inputs) -> None:
-        shared = self._shared
         if inputs.sequences:
-            with shared.changed:
-                shared.wait(lambda: shared.can_read_more)
-                shared.ready.append(inputs)
-                shared.add_backlog(inputs.payloads)
-                shared.changed.notify_all()
+            self._input_queue.put_committed(inputs)
 
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _read_all(self) -> None:
-        shared, empty_reads = self._shared, 0
+        empty_reads = 0
         while True:
-            if self._retries != shared.retries:
+            if self._retries != self._journal.retries:
                 self._queue_retries()
             self._ack()
-            shared.wait(lambda: shared.can_read_more or self._can_ack())
-            if not shared.can_read_more:
+            self._threads.wait(lambda: self._input_queue.can_read_more or self._can_ack())
+            if not self._input_queue.can_read_more:
                 continue
             batch = None if self._is_read else self._read()
             if batch is None:
@@ -167,26 +184,27 @@ class Reader:
                     self.is_stream = self._source.is_stream
                 if self.is_stream and self._must_warn_if_endless:
                     self._must_warn_if_endless = False
-                    shared.warn("the source is waiting, and a sink with replace=True shows no results until it ends")
+                    self._threads.warn(
+                        "the source is waiting, and a sink with replace=True shows no results until it ends"
+                    )
                 empty_reads += 1
-                with self._waiting_for_source():
-                    shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
+                with self._source_status.waiting():
+                    self._threads.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
 
     def _read(self) -> RecordBatch | None:
         try:
-            with self._waiting_for_source():
+            with self._source_status.waiting():
                 batch = batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
             if batch is not None and batch.source_id not in ("", self._source_id):
-                self._shared.transact(partial(self._check_source_id, batch.source_id))
+                self._journal.transact(partial(self._check_source_id, batch.source_id))
                 self._source_id = batch.source_id
             return batch
         except Exception as error:  # raised again once the records that were read before it have been processed
-            shared = self._shared
-            if shared.backlog or shared.open_chunks:
-                shared.warn(f"stopping after the messages in flight, because the source raised {error!r}")
-            while shared.backlog or (shared.open_chunks and not shared.is_reducing):
+            if self._input_queue.backlog or self._open_messages.chunks:
+                self._threads.warn(f"stopping after the messages in flight, because the source raised {error!r}")
+            while self._input_queue.backlog or (self._open_messages.chunks and not self._traits.is_reducing):
                 self._ack()
-                shared.wait(self._can_ack, IDLE_BACKOFF.max_ns / 1e9)
+                self._threads.wait(self._can_ack, IDLE_BACKOFF.max_ns / 1e9)
             self._ack()
             raise
 
@@ -195,29 +213,19 @@ class Reader:
         if any(stored != id for (stored,) in tx.execute(update, [id, self._job.id])):
             raise JobChanged(f"its source {self._job.source} was deleted and created again, so its position is void")
 
-    @contextmanager
-    def _waiting_for_source(self) -> Iterator[None]:
-        total_s, since = self._shared.source_wait[0], time.monotonic()
-        self._shared.source_wait = total_s, since
-        try:
-            yield
-        finally:
-            self._shared.source_wait = total_s + time.monotonic() - since, None
-
     def _queue_batch(self, batch: RecordBatch, is_last: bool = False) -> bool:
         """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
-        shared = self._shared
         values, position, ids = batch = self._without_duplicates(batch)
         if not (len(values) or is_last or self._writes) and position == self._position:
             self._note_partitions(batch)
             return False
-        payloads, kinds, unreadable = check_payloads(values, shared.core.max_payload_bytes, shared.types)
+        payloads, kinds, unreadable = check_payloads(values, self._max_payload_bytes, self._traits.types)
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
-        with shared.changed:
-            if shared.unsaved is None:
-                shared.unsaved = UnsavedInputs()
-                shared.changed.notify_all()
-            unsaved = shared.unsaved
+        with self._threads.changed:
+            if self._input_queue.unsaved is None:
+                self._input_queue.unsaved = UnsavedInputs()
+                self._threads.changed.notify_all()
+            unsaved = self._input_queue.unsaved
             unsaved.payloads += payloads
             unsaved.type_codes.append(kinds)
             unsaved.ids.update(enumerate(ids or (), first))
@@ -228,18 +236,18 @@ class Reader:
             unsaved.writes += self._writes
             self._writes.clear()
             unsaved.position, unsaved.is_last = position, is_last
-            shared.add_backlog(payloads)
+            self._input_queue.add_backlog(payloads)
             self._note_partitions(batch)
         return True
 
     def _note_partitions(self, batch: RecordBatch) -> None:
         if isinstance(self._source, Merge):
-            self._shared.partitions = self._source.partitions(CaughtUp(self._next_sequence, time.monotonic()))
+            self._source_status.partitions = self._source.partitions(CaughtUp(self._next_sequence, time.monotonic()))
             return
         active = {record.partition for record in batch.records.values() if record.partition is not None}
         if are_at_end := dict.fromkeys(active, True) | dict(batch.partitions):
-            known, now = self._shared.partitions, CaughtUp(self._next_sequence, time.monotonic())
-            self._shared.partitions = known | {
+            known, now = self._source_status.partitions, CaughtUp(self._next_sequence, time.monotonic())
+            self._source_status.partitions = known | {
                 partition: (partition not in active and known.get(partition) or now) if is_at_end else None
                 for partition, is_at_end in are_at_end.items()
             }
@@ -261,15 +269,15 @@ class Reader:
     def _remember_ids(self, stop: int, ids: Sequence[str]) -> None:
         self._known_ids.update(ids)
         self._id_batches.append((stop, ids))
-        while self._id_batches[0][0] < self._shared.acked - MAX_REMEMBERED_IDS:
+        while self._id_batches[0][0] < self._open_messages.acked - MAX_REMEMBERED_IDS:
             self._known_ids.difference_update(self._id_batches.popleft()[1])
 
     def _can_ack(self) -> bool:
-        return self._shared.ackable != self._acked
+        return self._open_messages.ackable != self._acked
 
     def _ack(self) -> None:
         if self._can_ack():
-            self._acked = sequence, position = self._shared.ackable
+            self._acked = sequence, position = self._open_messages.ackable
             if position is not None:
                 self._source.ack(position)
-            self._shared.acked = sequence
+            self._open_messages.acked = sequence

@@ -21,7 +21,6 @@ import msgspec
 from palm.core.effect import ResultKey
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
-from palm.core.route import Route
 from palm.errors import BadRequest, PalmError
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.iterable_sources import hooks_of
@@ -31,7 +30,7 @@ from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.records import load_unfinished, pack, results_of
 from palm.named_jobs.rejections import save_failed_results
 from palm.named_jobs.sender import Segment, SendOptions
-from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unfinished import ReducedMessages
 from palm.ports.journal import Transaction
@@ -57,33 +56,38 @@ class ReductionSender:
 
     def __init__(
         self,
-        shared: SharedState,
+        context: SenderContext,
         job: JobInfo,
-        route: Route,
         instances: Sequence[Instance],
         sinks: Sequence[Sink],
     ) -> None:
-        self._shared = shared
+        self._client = context.client
+        self._threads = context.threads
+        self._journal = context.journal
+        self._input_queue = context.input_queue
+        self._outcome_queue = context.outcome_queue
+        self._open_messages = context.open_messages
         self._job = job
-        self._route = route
+        self._route = context.route
         self._instances = instances
         self._has_groups = any(instance.every for instance in instances)
         self._has_one_reduction = sum(kind_named(instance.kind).reduces for instance in instances) == 1
         self._sinks = sinks
         self._states = StateTable(job.id, REDUCTION_STAGE)
-        self._history = shared.transact(self._load_history, read_only=True)
-        shared.postponed = self._history.failed_messages
+        self._history = self._journal.transact(self._load_history, read_only=True)
+        self._open_messages.postponed = self._history.failed_messages
 
     def run(self, options: SendOptions) -> None:
-        shared = self._shared
-        inputs = shared.next_inputs()
+        inputs = self._input_queue.next_inputs()
         if inputs is None:
             return
         failures: dict[int, Ending] = {}
-        segment = Segment(shared, self._route, options, inputs, shared.next_inputs, reduced=ReducedMessages())
+        segment = Segment(
+            self._client, self._route, options, inputs, self._input_queue.next_inputs, reduced=ReducedMessages()
+        )
         segment.run(lambda _, sequences, endings: failures.update(zip(sequences, endings, strict=True)))
 
-        retried = shared.retrying.keys() - failures.keys()
+        retried = self._open_messages.retrying.keys() - failures.keys()
         written = set(self._history.kept)
         for messages, keys in self._history.counted:
             if retried.isdisjoint(messages):
@@ -101,25 +105,25 @@ class ReductionSender:
         errors = [(key, ending) for key, ending in new if isinstance(ending, PalmError)]
         kept = [(key, ending) for key, ending in new if key is not None and not isinstance(ending, PalmError)]
         results = [result for _, ending in kept for result in results_of(ending)]
-        prefix = f"{shared.prefix}reduced.{shared.commits}"
+        prefix = f"{self._job.prefix}reduced.{self._journal.commits}"
         failed_results = [(f"{prefix}.failed.{index}", error) for index, (_, error) in enumerate(errors)]
 
         # A failure without a key has spoilt many results. Groups would begin elsewhere without the failed messages.
         would_regroup = bool(failures) and self._has_groups
         if errors and (not kept or would_regroup or any(key is None for key, _ in errors)):
-            shared.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
+            self._outcome_queue.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
             if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
-                shared.late_error = errors[0][1]
+                self._threads.late_error = errors[0][1]
                 return
-            shared.flush()
+            self._outcome_queue.flush()
             raise errors[0][1]
         if retried and self._would_replace([key for key, _ in new], results):
             self._refuse_retry(failures, "their totals could replace those of the other messages in a keyed sink")
             return
 
         history = self._next_history([key for key, _ in kept], failures, has_ended=not errors)
-        endings = failures if errors else dict.fromkeys(shared.retrying, ()) | failures
-        chunks = {} if errors else {start: len(chunk.ids) for start, chunk in shared.open_chunks.items()}
+        endings = failures if errors else dict.fromkeys(self._open_messages.retrying, ()) | failures
+        chunks = {} if errors else {start: len(chunk.ids) for start, chunk in self._open_messages.chunks.items()}
 
         def write(tx: Transaction) -> None:
             save_failed_results(tx, self._job.id, failed_results)
@@ -128,20 +132,20 @@ class ReductionSender:
                 self._close_chunk(tx, range(start, start + count), failures)
 
         named_results = [(f"{prefix}.{index}", result) for index, result in enumerate(results)]
-        shared.record(Progress(list(endings), list(endings.values()), named_results, segment.form, write))
-        shared.flush()
+        self._outcome_queue.record(Progress(list(endings), list(endings.values()), named_results, segment.form, write))
+        self._outcome_queue.flush()
         if errors:
-            shared.late_error = errors[0][1]
+            self._threads.late_error = errors[0][1]
         else:
-            with shared.changed:
-                shared.open_chunks.clear()
-            shared.record(Progress())  # the commit lets the reader acknowledge the source
+            with self._threads.changed:
+                self._open_messages.chunks.clear()
+            self._outcome_queue.record(Progress())  # the commit lets the reader acknowledge the source
 
     def _close_chunk(self, tx: Transaction, sequences: range, failures: dict[int, Ending]) -> None:
         """Store a chunk's unfinished messages as delivered. A `Progress` would need memory for all chunks at once."""
         job, start = self._job.id, sequences.start
         delivered = [sequence for sequence in load_unfinished(tx, job, sequences) if sequence not in failures]
-        row = [job, start, self._shared.commits + 1, pack((delivered, [()] * len(delivered)))]
+        row = [job, start, self._journal.commits + 1, pack((delivered, [()] * len(delivered)))]
         tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", row)
         tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [job, start])
         tx.execute("UPDATE palm_jobs SET delivered = delivered + ? WHERE id = ?", [len(delivered), job])
@@ -179,19 +183,22 @@ class ReductionSender:
         )
         if shows_all_keys and earlier_keys is not None and earlier_keys.isdisjoint(key[1] for key in keys if key):
             return False
-        return any(self._shared.retry(partial(hooks_of(sink).replaces_by_key, results)) for sink in self._sinks)
+        return any(self._journal.retry(partial(hooks_of(sink).replaces_by_key, results)) for sink in self._sinks)
 
     def _postpone(self, messages: set[int]) -> None:
         """Discard this pass. The runner starts another without these messages, and then one for them."""
         history = msgspec.structs.replace(self._history, failed_messages=self._history.failed_messages | messages)
-        self._shared.record(Progress(write=lambda tx: self._states.save(tx, [(*_HISTORY_KEY, pack(history))])))
+        self._outcome_queue.record(Progress(write=lambda tx: self._states.save(tx, [(*_HISTORY_KEY, pack(history))])))
 
     def _refuse_retry(self, failures: dict[int, Ending], reason: str) -> None:
-        shared = self._shared
-        shared.late_error = refusal = BadRequest(
-            f"the failed messages of the job {shared.name!r} cannot be retried, because {reason}: delete the job with "
-            f"`palm jobs delete` or client.named_jobs.delete({shared.name!r}), and run it again. {OLD_OUTPUT_STAYS}"
+        name = self._job.name
+        refusal = BadRequest(
+            f"the failed messages of the job {name!r} cannot be retried, because {reason}: delete the job with "
+            f"`palm jobs delete` or client.named_jobs.delete({name!r}), and run it again. {OLD_OUTPUT_STAYS}"
         )
-        sequences = list(shared.retrying)
+        self._threads.late_error = refusal
+        sequences = list(self._open_messages.retrying)
         endings = [failures.get(sequence, refusal) for sequence in sequences]
-        shared.record(Progress(sequences, endings, write=lambda tx: save_failed_results(tx, self._job.id, [])))
+        self._outcome_queue.record(
+            Progress(sequences, endings, write=lambda tx: save_failed_results(tx, self._job.id, []))
+        )

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Sequence
 
 from palm.core.kinds import kind_named
-from palm.core.route import Route, RouteText, parse_route
+from palm.core.route import RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
@@ -22,6 +22,7 @@ from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
+from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
 from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
 from palm.named_jobs.merge import Merge
@@ -31,9 +32,10 @@ from palm.named_jobs.pruning import prune
 from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.reduction import ReductionSender
-from palm.named_jobs.sender import SendOptions, send_all
+from palm.named_jobs.run_state import OpenChunk
+from palm.named_jobs.sender import JobClient, SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.shared_state import START_RETRY_S, CommitsLost, OpenChunk, SharedState
+from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.standby import Standby
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
@@ -116,7 +118,7 @@ class NamedJobRunner:
         while True:
             shared = SharedState(core, self._spec.name)
             with confirmed_reads():
-                job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
+                job, position = shared.journal.transact(self._find_job, read_only=True, retry_for_s=START_RETRY_S)
             if job is not None and job.state == "finished" and (has_waited or not self._is_incremental):
                 if isinstance(source, IterableSource | Merge):
                     source.check_finished(position)
@@ -129,26 +131,25 @@ class NamedJobRunner:
                 has_waited = True
                 continue
             owner = os.urandom(8).hex()
-            if (claim := shared.transact(partial(self._claim, shared, owner, last_commit))) is None:
+            if (claim := shared.journal.transact(partial(self._claim, shared, owner, last_commit))) is None:
                 continue
             if standby is not None:
                 standby.token = claim.job.token
-            shared.prefix, shared.claimed = claim.job.prefix, (claim.job.id, claim.job.token)
-            shared.owner = claim.owner
+            shared.journal.set_claim(claim.job.id, claim.job.token, claim.owner)
             try:
                 if (job := self._run_threads(shared, claim)).state == "finished":
                     return job
             except CommitsLost as error:
                 self._stop(shared, claim, error)
                 # An iterator cannot go back, and a thread that is still blocked would share its source or sink.
-                if _has_iterator(source) or shared.threads.total() or self.is_cancelled:
+                if _has_iterator(source) or shared.threads.running.total() or self.is_cancelled:
                     raise JournalError(f"{error}: run the job again to repeat their work") from None
-                shared.warn(f"repeating some work, because {error}")
+                shared.threads.warn(f"repeating some work, because {error}")
             except Exception as error:  # re-raised
                 self._stop(shared, claim, error)
                 if standby is None or not isinstance(error, JobTakenOver) or _has_iterator(source):
                     raise
-                while shared.threads.total():  # a thread that is still blocked would share its source or sink
+                while shared.threads.running.total():  # a thread that is still blocked would share its source or sink
                     self._check_standby()
                     time.sleep(STOP_CHECK_INTERVAL_S)
 
@@ -211,22 +212,22 @@ class NamedJobRunner:
             row = insert()
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
-        [(is_read, commits, shared.retries, shared.acked)] = row
+        [(is_read, commits, shared.journal.retries, shared.open_messages.acked)] = row
         # Commit numbers become the ids of outputs, so those of lost commits must not be used again. No run commits more
         # often than this clock ticks.
-        shared.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
-        tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.commits, job.id])
+        shared.journal.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
+        tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
         tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, MERGE_STAGE])
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
-        shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
+        shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
         ):
             shared.outbox_bytes[sink] = int(size)
-        shared.types = JobTypes(self._route, partial(fetch_columns, self._core))
-        shared.types.load(tx, job.id)
+        shared.traits.types = JobTypes(self._route, partial(fetch_columns, self._core))
+        shared.traits.types.load(tx, job.id)
         claim = Claim(job, owner, job.ledger.sent, position, bool(is_read) and not self._is_incremental, job.form)
-        shared.ackable = ackable_position(shared, claim)
+        shared.open_messages.ackable = ackable_position(shared.open_messages, claim)
         return claim
 
     # -- running the job ----------------------------------------------------------------------------------------------
@@ -239,38 +240,73 @@ class NamedJobRunner:
             [i for i in range(len(sinks)) if i not in journal_sinks],
         )
         context = JobContext(
-            job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id, source=self._spec.source
+            job.name, job.token, journal, types=shared.traits.types, sinks=sinks, id=job.id, source=self._spec.source
         )
-        sink_context = context._replace(is_sink=True, check_owner=shared.check_owner)
+        sink_context = context._replace(is_sink=True, check_owner=shared.journal.check_owner)
         with ExitStack() as stack:
             for sink in claim.journal_sinks:
-                shared.retry(partial(sink.open, sink_context), START_RETRY_S)
+                shared.journal.retry(partial(sink.open, sink_context), START_RETRY_S)
                 stack.callback(sink.close)
-            shared.pending_opens += len(claim.external_sinks)
+            shared.threads.pending_opens += len(claim.external_sinks)
             for index in claim.external_sinks:
-                shared.spawn("outbox", partial(OutboxWriter(shared, job, index, sinks[index]).run, sink_context))
+                writer = _create_outbox_writer(shared, job, index, sinks[index])
+                shared.threads.spawn("outbox", partial(writer.run, sink_context))
             source, direct = self._spec.source, None
             if self._spec.direct is not None:
-                direct = DirectRun(self._spec.direct, shared, context, self._spec.options, is_read=claim.is_read)
+                direct = DirectRun(
+                    self._spec.direct, shared.threads, context, self._spec.options, is_read=claim.is_read
+                )
                 source = direct.records
-            reader = Reader(shared, job, source, claim.position, claim.is_read)
-            shared.spawn("reader", partial(reader.run, context))
-            shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec, direct))
+            reader = self._create_reader(shared, claim, source)
+            shared.threads.spawn("reader", partial(reader.run, context))
+            sender_context = self._create_sender_context(shared, job)
+            shared.threads.spawn("sender", partial(_run_sender, sender_context, job, self._spec, direct))
             self._commit_until_drained(shared, claim, reader, direct)
             for sink in claim.journal_sinks:
                 sink.finish()
-        if shared.late_error is not None:
-            raise shared.late_error
-        ended = shared.transact(partial(self._record_finish, claim))
+        if shared.threads.late_error is not None:
+            raise shared.threads.late_error
+        ended = shared.journal.transact(partial(self._record_finish, claim))
         if self._is_incremental and ended.state == "finished":
-            last_run = shared.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
+            last_run = shared.journal.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
             logging.getLogger("palm.client.progress").info("job %r: %s", job.name, last_run)
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
-            shared.warn(
+            shared.threads.warn(
                 f"none of its {claim.sent} messages had a result, so no rows were written, and an output file may now "
                 "be empty. Check run.failures(), and the payloads in run.outcomes()"
             )
         return ended
+
+    def _create_reader(self, shared: SharedState, claim: Claim, source: Source) -> Reader:
+        return Reader(
+            claim.job,
+            source,
+            claim.position,
+            claim.is_read,
+            threads=shared.threads,
+            journal=shared.journal,
+            input_queue=shared.input_queue,
+            open_messages=shared.open_messages,
+            source_status=shared.source_status,
+            traits=shared.traits,
+            max_payload_bytes=self._core.max_payload_bytes,
+        )
+
+    def _create_sender_context(self, shared: SharedState, job: JobInfo) -> SenderContext:
+        client = JobClient(self._core, shared.threads, job.prefix, shared.explain_holdup)
+        return SenderContext(
+            job,
+            self._route,
+            self._spec.options,
+            self._spec.source,
+            client=client,
+            journal=shared.journal,
+            input_queue=shared.input_queue,
+            outcome_queue=shared.outcome_queue,
+            open_messages=shared.open_messages,
+            source_status=shared.source_status,
+            traits=shared.traits,
+        )
 
     def _record_finish(self, claim: Claim, tx: Transaction) -> JobInfo:
         _record_end(claim, "finished", "", tx)
@@ -294,22 +330,22 @@ class NamedJobRunner:
         committed_at = pruned_at = time.monotonic()
 
         def has_work() -> bool:
-            return bool(shared.unsaved or shared.progress)
+            return bool(shared.input_queue.unsaved or shared.outcome_queue.reports)
 
         def has_phase_ended() -> bool:
-            return not (threads.total() if shared.is_draining else threads["sender"])
+            return not (threads.running.total() if threads.is_draining else threads.running["sender"])
 
         while not self._must_stop(direct):
-            with shared.changed:
-                shared.changed.wait_for(
-                    lambda: shared.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_INTERVAL_S
+            with threads.changed:
+                threads.changed.wait_for(
+                    lambda: threads.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_INTERVAL_S
                 )
-                if not shared.is_stopping and not has_work() and has_phase_ended():
-                    if shared.is_draining:
+                if not threads.is_stopping and not has_work() and has_phase_ended():
+                    if threads.is_draining:
                         return
-                    shared.is_draining = True
-                    shared.changed.notify_all()
-            if shared.is_stopping:
+                    threads.is_draining = True
+                    threads.changed.notify_all()
+            if threads.is_stopping:
                 break
             if has_work() or time.monotonic() - committed_at >= HEARTBEAT_INTERVAL_S:
                 _wait_for_more_work(shared, committed_at)
@@ -318,15 +354,15 @@ class NamedJobRunner:
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
-                shared.transact(partial(prune, claim.job, shared.acked, time.time() - keep_s))
-        shared.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
-        if not isinstance(shared.error, JournalError):
+                shared.journal.transact(partial(prune, claim.job, shared.open_messages.acked, time.time() - keep_s))
+        threads.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
+        if not isinstance(threads.error, JournalError):
             with suppress(JournalError, JobTakenOver):
                 _commit(shared, claim)  # saves the outcomes that have already arrived
-        raise shared.error or JobStopped()
+        raise threads.error or JobStopped()
 
     def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
-        shared.stop(error)
+        shared.threads.stop(error)
         if not isinstance(error, JobTakenOver):
             text = (
                 "interrupted"
@@ -334,9 +370,22 @@ class NamedJobRunner:
                 else format_exception_line(type(error).__name__, str(error))
             )
             with suppress(JournalError, JobTakenOver):
-                shared.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
-        with shared.changed:
-            shared.changed.wait_for(lambda: not shared.threads.total(), STOP_WAIT_S)
+                shared.journal.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
+        with shared.threads.changed:
+            shared.threads.changed.wait_for(lambda: not shared.threads.running.total(), STOP_WAIT_S)
+
+
+def _create_outbox_writer(shared: SharedState, job: JobInfo, index: int, sink: Sink) -> OutboxWriter:
+    return OutboxWriter(
+        job,
+        index,
+        sink,
+        threads=shared.threads,
+        journal=shared.journal,
+        outcome_queue=shared.outcome_queue,
+        outbox_bytes=shared.outbox_bytes,
+        traits=shared.traits,
+    )
 
 
 def _has_iterator(source: Source) -> bool:
@@ -351,26 +400,26 @@ def _parts_of(source: Source) -> list[Source]:
     return list(source.sources.values()) if isinstance(source, Merge) else [source]
 
 
-def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec, direct: DirectRun | None) -> None:
+def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: DirectRun | None) -> None:
     """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
     independent messages.
     """
-    context = SenderContext(shared, job.id, route, spec.options, spec.source)
+    route = context.route
+    traits = context.traits
     instances = context.find_instances()
-    shared.is_incremental = incremental.is_incremental(spec.source)
-    if shared.is_incremental:
+    if context.is_incremental:
         incremental.check_route(route, instances)
     if direct is not None:
         direct.start(context, instances[0])
     kinds = [kind_named(instance.kind) for instance in instances]
-    shared.is_reducing = any(kind.reduces for kind in kinds)
-    shared.is_stateful = any(kind.stateful for kind in kinds)
-    stream = StreamSender(context, kinds) if shared.is_stateful else None
-    reduction = ReductionSender(shared, job, route, instances, spec.sinks) if shared.is_reducing else None
-    shared.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
+    traits.is_reducing = any(kind.reduces for kind in kinds)
+    traits.is_stateful = any(kind.stateful for kind in kinds)
+    stream = StreamSender(context, kinds) if traits.is_stateful else None
+    reduction = ReductionSender(context, job, instances, spec.sinks) if traits.is_reducing else None
+    traits.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
     if any(isinstance(sink, Connector) for sink in spec.sinks):
-        shared.types.fetch_result()
-    shared.mark_opened()
+        traits.types.fetch_result()
+    context.threads.mark_opened()
     if stream is not None:
         stream.run()
     elif reduction is not None:
@@ -379,28 +428,31 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec, 
         # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
         # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
         can_rotate = spec.options.window is None and not any(kind.is_sink for kind in kinds)
-        keeps_digits = bool(spec.sinks) and shared.types.has_untyped_results()
-        send_all(shared, spec.options, route, WaitingResults(shared, spec.sinks), can_rotate, keeps_digits)
+        keeps_digits = bool(spec.sinks) and traits.types.has_untyped_results()
+        results = WaitingResults(context.threads, context.input_queue, context.outcome_queue, spec.sinks)
+        send_all(context.client, spec.options, route, results, traits.types, can_rotate, keeps_digits)
 
 
 def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
     time.sleep(max(0.0, committed_at + MIN_COMMIT_INTERVAL_S - time.monotonic()))
-    with shared.changed:
+    with shared.threads.changed:
         remaining_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
-        shared.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
-        shared.changed.wait_for(lambda: shared.is_stopping or not shared.is_preparing, STOP_CHECK_INTERVAL_S)
+        shared.threads.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
+        shared.threads.changed.wait_for(
+            lambda: shared.threads.is_stopping or not shared.outcome_queue.is_preparing, STOP_CHECK_INTERVAL_S
+        )
 
 
 def _commit(shared: SharedState, claim: Claim) -> None:
     commit = Commit(shared, claim)
     while True:  # each repetition knows of one more rejected output
         try:
-            shared.transact(commit.write)
+            shared.journal.transact(commit.write)
             break
         except TransactionLost:
             continue
         except JournalError as error:  # SQLite checks deferred foreign keys only when it commits
-            if error.reason != "data" or shared.core.journal.dialect != "sqlite" or commit.checks_foreign_keys:
+            if error.reason != "data" or shared.journal.dialect != "sqlite" or commit.checks_foreign_keys:
                 raise
             commit.checks_foreign_keys = True
     commit.publish()

@@ -21,11 +21,11 @@ from palm.messaging.jobs.result_wait import ResultWait
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
 from palm.messaging.payloads import form_of_results
 from palm.messaging.steps import client_closed_error, run_steps
+from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import Ending, Inputs, JobStopped, Progress
 from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
-from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.unfinished import ReducedMessages, UnfinishedMessages
 from palm.named_jobs.waiting_results import WaitingResults
@@ -74,6 +74,18 @@ class SendOptions:
         return runner
 
 
+@dataclass(frozen=True, slots=True)
+class JobClient:
+    """The client through which a named job sends its messages, with what the ordinary jobs need to know of that job."""
+
+    core: ClientCore
+    threads: JobThreads
+    prefix: str
+    """The job's name and token, with which numbered ids start."""
+    explain_holdup: Callable[[], str]
+    """Says why the named job is not supplying inputs that it has read, for the warning about a stalled job."""
+
+
 class Segment:
     """An ordinary in-memory job that sends a part of a named job's inputs.
 
@@ -84,7 +96,7 @@ class Segment:
 
     def __init__(
         self,
-        shared: SharedState,
+        client: JobClient,
         route: Route,
         options: SendOptions,
         first: Inputs,
@@ -102,11 +114,12 @@ class Segment:
         """The number of messages that had to be sent with an explicit id. Servers normally compute each id from the
         message's index, but they cannot do so after a gap in the sequence numbers.
         """
-        self._shared = shared
+        self._client = client
+        self._threads = client.threads
         self._unfinished = reduced or UnfinishedMessages()
         self._metadata: dict[int, bytes] = {}
         self._runner = runner = options.create_runner(
-            shared.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
+            client.core, chain.from_iterable(self._batches(first, next_inputs)), route, self._pop_metadata
         )
         runner.spec.reports_keys = reduced is not None
         numbering = _numbering(first, 0)
@@ -115,13 +128,13 @@ class Segment:
         """The numbering and the record that are sent once for the whole job, instead of with each message."""
         id, id_offset = numbering or ("", None)
         runner.spec.metadata = encode_metadata(
-            options.headers, id=id, id_offset=id_offset, origin=shared.prefix, record=record
+            options.headers, id=id, id_offset=id_offset, origin=client.prefix, record=record
         )
 
     @property
     def window_span(self) -> int:
         """The number of messages from the oldest unfinished message to the most recently queued message, inclusive."""
-        with self._shared.changed:
+        with self._threads.changed:
             return self._unfinished.span
 
     def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
@@ -130,11 +143,12 @@ class Segment:
         `on_endings` receives three things for each finished message: its index in this segment, its sequence number in
         the named job, and its results or error.
         """
-        shared, runner, core = self._shared, self._runner, self._shared.core
+        runner = self._runner
+        core = self._client.core
         signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
-        with shared.changed:
-            shared.on_stop.append(signal.set)
+        with self._threads.changed:
+            self._threads.on_stop.append(signal.set)
         try:
             # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
             runner.pop_chunk()
@@ -146,8 +160,8 @@ class Segment:
             if core.is_closed:
                 raise client_closed_error()
         finally:
-            with shared.changed:
-                shared.on_stop.remove(signal.set)
+            with self._threads.changed:
+                self._threads.on_stop.remove(signal.set)
             with suppress(ClientClosed):
                 runner.stop()
             if scope := runner.take_scope():
@@ -158,10 +172,10 @@ class Segment:
         """Ask the functions of these messages to stop, if they are running. Any thread may call this."""
         engine, number = self._runner.engine, self._runner.number
         if engine is not None and number is not None:
-            self._shared.core.world.submit(partial(engine.request_stop, number, tuple(indexes)))
+            self._client.core.world.submit(partial(engine.request_stop, number, tuple(indexes)))
 
     def _pop(self) -> Chunk | None:
-        if self._shared.is_stopping:
+        if self._threads.is_stopping:
             raise JobStopped
         return self._runner.pop_chunk()
 
@@ -173,7 +187,7 @@ class Segment:
             self.emitted += endings_of(chunk, self._runner.route)
             self.emitted_keys += indexes.keys or [None] * len(indexes)
         else:
-            with self._shared.changed:
+            with self._threads.changed:
                 sequences = self._unfinished.finish(indexes)
             on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
         self._runner.report_chunk(chunk)
@@ -182,10 +196,10 @@ class Segment:
         engine, route = self._runner.engine, self._runner.route
         assert engine is not None, "only open jobs are read"
         assert self._runner.number is not None, "an open job has a number"
-        engine.holdups[self._runner.number] = self._shared.explain_holdup
+        engine.holdups[self._runner.number] = self._client.explain_holdup
         payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
         while inputs is not None:
-            with self._shared.changed:
+            with self._threads.changed:
                 first = self._unfinished.next_index
                 self._unfinished.add(inputs.sequences)
             self._add_metadata(inputs, first)
@@ -212,7 +226,7 @@ class Segment:
 
     def _own_metadata(self, id: str, sequence: int, record: bytes) -> bytes:
         """Encode a message's id and record. A source may reuse its ids, so the sequence number goes along."""
-        prefix = self._shared.prefix
+        prefix = self._client.prefix
         is_reusable = self._sends_records and not id.startswith(prefix)
         return encode_metadata(id=id, origin=f"{prefix}{sequence}" if is_reusable else "", record=record)
 
@@ -234,35 +248,36 @@ def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
     return None
 
 
-def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
+def send(client: JobClient, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
     """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
 
     Returns each message's results or error, in the order of the messages, and the encoding of string results. Several
     threads may call this function at the same time.
     """
     by_index: dict[int, Ending] = {}
-    form = send_each(shared, options, route, inputs, lambda *pair: by_index.update(zip(*pair, strict=True)))
+    form = send_each(client, options, route, inputs, lambda *pair: by_index.update(zip(*pair, strict=True)))
     return [by_index.get(index, ()) for index in range(len(inputs.payloads))], form
 
 
 def send_each(
-    shared: SharedState,
+    client: JobClient,
     options: SendOptions,
     route: Route,
     inputs: Inputs,
     on_endings: Callable[[Sequence[int], list[Ending]], None],
 ) -> StringForm:
     """Like `send`, but pass the indexes and endings of messages to `on_endings` as they finish."""
-    segment = Segment(shared, route, options, inputs, lambda: None, sends_records=False)
+    segment = Segment(client, route, options, inputs, lambda: None, sends_records=False)
     segment.run(lambda indexes, _, endings: on_endings(indexes, endings))
     return segment.form
 
 
 def send_all(
-    shared: SharedState,
+    client: JobClient,
     options: SendOptions,
     route: Route,
     results: WaitingResults,
+    types: JobTypes,
     can_rotate: bool,
     keeps_digits: bool,
 ) -> None:
@@ -278,45 +293,47 @@ def send_all(
         inputs = results.next_inputs()
         if not keeps_digits or inputs is None:
             return inputs
-        if shared.types.inherited_bytes() or shared.types.may_lose_digits(b" ".join(inputs.payloads)):
+        if types.inherited_bytes() or types.may_lose_digits(b" ".join(inputs.payloads)):
             originals.update(zip(inputs.sequences, inputs.payloads, strict=True))
         return inputs
 
     def next_inputs() -> Inputs | None:
         is_due = max(segment.window_span, segment.explicit_id_count) >= ROTATE_AFTER_MESSAGES
-        if not (can_rotate and is_due and shared.threads["sender"] < MAX_SEGMENTS):
+        if not (can_rotate and is_due and client.threads.running["sender"] < MAX_SEGMENTS):
             return read_inputs()
-        shared.spawn("sender", partial(send_all, shared, options, route, results, can_rotate, keeps_digits))
+        client.threads.spawn(
+            "sender", partial(send_all, client, options, route, results, types, can_rotate, keeps_digits)
+        )
         return None
 
     def record(_: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
         if originals:
             payloads = [originals.pop(number, b"") for number in sequences]
-            _warn_of_replaced_bytes(shared, endings, payloads)
-            endings = list(map(partial(_with_digits, shared), endings, payloads))
+            _warn_of_replaced_bytes(client.threads, types, endings, payloads)
+            endings = list(map(partial(_with_digits, types), endings, payloads))
         results.record(Progress(sequences, endings, form=segment.form))
 
     if (inputs := read_inputs()) is not None:
-        segment = Segment(shared, route, options, inputs, next_inputs)
+        segment = Segment(client, route, options, inputs, next_inputs)
         segment.run(record)
 
 
-def _warn_of_replaced_bytes(shared: SharedState, endings: list[Ending], payloads: list[bytes]) -> None:
-    names = shared.types.inherited_bytes()
+def _warn_of_replaced_bytes(threads: JobThreads, types: JobTypes, endings: list[Ending], payloads: list[bytes]) -> None:
+    names = types.inherited_bytes()
     for ending, payload in zip(endings, payloads, strict=True) if names else ():
-        for name in shared.types.find_replaced_bytes(names, b"\n".join(results_of(ending)), payload) if payload else ():
-            shared.warn(
+        for name in types.find_replaced_bytes(names, b"\n".join(results_of(ending)), payload) if payload else ():
+            threads.warn(
                 f"the function returned new text in the bytes column {name!r}, which tables and Parquet files decode "
                 "as base64: to keep it as text, rename the column or give it the type str in the return hint"
             )
 
 
-def _with_digits(shared: SharedState, ending: Ending, payload: bytes) -> Ending:
+def _with_digits(types: JobTypes, ending: Ending, payload: bytes) -> Ending:
     if isinstance(ending, PalmError) or ending == payload:
         return ending
     if isinstance(ending, bytes):
-        return with_digits([ending], payload, shared.types)[0]
-    return tuple(with_digits(ending, payload, shared.types))
+        return with_digits([ending], payload, types)[0]
+    return tuple(with_digits(ending, payload, types))
 
 
 def with_digits(results: Sequence[bytes], payload: bytes, types: JobTypes) -> Sequence[bytes]:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import contextmanager
 from functools import partial
-from typing import Callable, Iterator
+from typing import TYPE_CHECKING, Callable, Iterator
 
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest
 from palm.named_jobs.connector import FileConnector, Source
+from palm.named_jobs.incremental import is_incremental
+from palm.named_jobs.job_journal import JobJournal, Value
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import Inputs
-from palm.named_jobs.sender import SendOptions, send, send_each
-from palm.named_jobs.shared_state import SharedState, Value
+from palm.named_jobs.queues import InputQueue, OutcomeQueue
+from palm.named_jobs.run_state import OpenMessages, RouteTraits, SourceStatus
+from palm.named_jobs.sender import JobClient, SendOptions, send, send_each
 from palm.ports.journal import Transaction
+
+if TYPE_CHECKING:
+    from palm.named_jobs.jobs import JobInfo
 
 
 class SenderContext:
@@ -25,6 +30,8 @@ class SenderContext:
 
     Attributes:
         id: The job's key in the table `palm_jobs`.
+        prefix: The job's name and token, with which numbered ids start.
+        is_incremental: Whether the source may have more records in a later run.
         files: The job's source, if it reads files.
         merged: The names of the sources in their order, if the job's source is a `Merge`.
         has_deadline: Whether the job's messages have a deadline.
@@ -32,40 +39,65 @@ class SenderContext:
         send_each: `palm.named_jobs.sender.send_each` for this job.
     """
 
-    def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions, source: Source) -> None:
-        self.shared, self.id, self.route = shared, id, route
+    def __init__(
+        self,
+        job: JobInfo,
+        route: Route,
+        options: SendOptions,
+        source: Source,
+        *,
+        client: JobClient,
+        journal: JobJournal,
+        input_queue: InputQueue,
+        outcome_queue: OutcomeQueue,
+        open_messages: OpenMessages,
+        source_status: SourceStatus,
+        traits: RouteTraits,
+    ) -> None:
+        self.id = job.id
+        self.name = job.name
+        self.prefix = job.prefix
+        self.route = route
+        self.client = client
+        self.threads = client.threads
+        self.journal = journal
+        self.input_queue = input_queue
+        self.outcome_queue = outcome_queue
+        self.open_messages = open_messages
+        self.source_status = source_status
+        self.traits = traits
+        self.is_incremental = is_incremental(source)
         self.files = source if isinstance(source, FileConnector) else None
         self.merged = list(source.sources) if isinstance(source, Merge) else []
         self.has_deadline = options.deadline is not None
-        self.send = partial(send, shared, options)
-        self.send_each = partial(send_each, shared, options)
+        self.send = partial(send, client, options)
+        self.send_each = partial(send_each, client, options)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Call `query` in a read-only transaction, retrying while the journal is unavailable."""
-        return self.shared.transact(query, read_only=True)
+        return self.journal.transact(query, read_only=True)
 
     def source_wait_s(self) -> float:
         """Return the total seconds that this run has spent waiting for its source to supply records."""
-        total_s, since = self.shared.source_wait
-        return total_s if since is None else total_s + time.monotonic() - since
+        return self.source_status.waited_s()
 
     def has_backlog(self) -> bool:
         """Whether any records have been read from the source but not yet returned by `next_inputs`."""
-        with self.shared.changed:
-            return self.shared.backlog > 0
+        with self.threads.changed:
+            return self.input_queue.backlog > 0
 
     @contextmanager
     def concurrently(self, work: Callable[[], None]) -> Iterator[None]:
         """Run `work` on another thread during a `with` block, and wait for it at the end of the block."""
-        self.shared.spawn("helper", work)
+        self.threads.spawn("helper", work)
         yield
-        self.shared.wait(lambda: not self.shared.threads["helper"])
+        self.threads.wait(lambda: not self.threads.running["helper"])
 
     def find_instances(self) -> list[Instance]:
         """Wait for the route's servers and check the route, by running a job without messages. Returns one
         instance for each stage.
         """
-        core = self.shared.core
+        core = self.client.core
         engine = core.run_steps(core.connect)
         while True:
             self.send(self.route, Inputs((), (), ()))

@@ -9,7 +9,7 @@ BUGS = (
     Planted(
         "restart-skips-unfinished-messages",
         "named_jobs.reader:Reader._resume",
-        prepend("self._shared.open_chunks.clear()"),
+        prepend("self._open_messages.chunks.clear()"),
         "a restarted job continues at the source's position, and forgets the messages that were in flight",
         {"durable/batch": "program"},
     ),
@@ -22,7 +22,7 @@ BUGS = (
     ),
     Planted(
         "lost-commits-go-unnoticed",
-        "named_jobs.shared_state:SharedState._check_history",
+        "named_jobs.job_journal:JobJournal._check_history",
         prepend("return"),
         "a job takes the commits that the journal has lost for applied, and skips all later ones",
         {"durable/failover": "program"},

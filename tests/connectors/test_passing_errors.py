@@ -42,7 +42,7 @@ def test_lasting_error_is_not_passing(sqlstate):
 
 @pytest.mark.parametrize("place", ["another database", "the journal's database", "the journal's record of the row"])
 def test_write_is_repeated_after_each_passing_error(place, endpoint, database, postgres_url, tmp_path, monkeypatch):
-    monkeypatch.setattr("palm.named_jobs.shared_state.JOURNAL_BACKOFF", Backoff(first_ns=1000, max_ns=1000))
+    monkeypatch.setattr("palm.named_jobs.job_journal.JOURNAL_BACKOFF", Backoff(first_ns=1000, max_ns=1000))
     journal = tmp_path / "journal.db" if place == "another database" else postgres_url
     url = f"sqlite:///{tmp_path}/shop.db" if "record" in place else postgres_url
     with Client(endpoint, journal=str(journal)) as client:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.named_jobs import commit, iterator_source, outbox, reader, runner, sender, shared_state, waiting_results
+from palm.named_jobs import commit, iterator_source, outbox, queues, reader, runner, sender, waiting_results
 from palm.named_jobs.streams import partitions, reading, tables, watermarks
 from palm.named_jobs.streams import sender as stream_sender
 from palm.sim.journal import Standby
@@ -29,8 +29,8 @@ HEARTBEAT_S, IDLE_S, SHORT_KEEP_S, POLL_S, REST_WITHIN_S = 0.25, 1.0, 0.1, 0.1, 
 LIMITS = [
     ([commit], "CHUNK_MESSAGES", [1, 2, 3, 5]),
     ([commit], "CHUNK_BYTES", [4, 1000, 1000]),
-    ([shared_state, waiting_results], "MAX_BACKLOG", [3, 1000, 1000]),
-    ([shared_state], "MAX_BACKLOG_BYTES", [150, 100_000, 100_000]),
+    ([queues, waiting_results], "MAX_BACKLOG", [3, 1000, 1000]),
+    ([queues], "MAX_BACKLOG_BYTES", [150, 100_000, 100_000]),
     ([reader], "MAX_REMEMBERED_IDS", [8]),
     ([outbox], "MAX_OUTPUT_BYTES", [100, 10_000]),
     ([outbox], "MAX_OUTPUT_COMMITS", [2, 1000]),

@@ -27,7 +27,7 @@ from palm import (
     UnreadableRecord,
 )
 from palm.errors import BadRequest, ClientKilled
-from palm.named_jobs import sender, shared_state
+from palm.named_jobs import job_threads, queues, sender
 from palm.testing import Simulation, explore
 
 RAN: list[tuple[object, str]] = []
@@ -231,7 +231,7 @@ def test_one_slow_message_does_not_stop_the_others(sim: Simulation, monkeypatch)
 
 
 def test_read_ahead_is_bounded_while_the_servers_are_slow(sim: Simulation, monkeypatch) -> None:
-    monkeypatch.setattr(shared_state, "MAX_BACKLOG", 10)
+    monkeypatch.setattr(queues, "MAX_BACKLOG", 10)
     client, seen = sim.client(), []
     sim.at(3, lambda: seen.append(client.named_jobs.info("job").ledger.sent))
     client.run("job", Pairs([5] * 2 + [0] * 60 + [None]), "work.wait", window=2)
@@ -476,7 +476,7 @@ def test_each_result_has_an_id_of_its_own(sim: Simulation) -> None:
 )
 def test_job_without_any_result_for_its_sinks_warns(sim: Simulation, monkeypatch, source, has_sink, warns) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr(shared_state.SharedState, "warn", lambda _, text: warnings.append(text))
+    monkeypatch.setattr(job_threads.JobThreads, "warn", lambda _, text: warnings.append(text))
     sim.client().run("job", source, "work.below", into=Collect() if has_sink else None)
     assert ["none of its 2 messages had a result" in text for text in warnings] == [True] * warns
 

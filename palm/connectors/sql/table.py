@@ -29,8 +29,8 @@ from palm.connectors.sql.database import (
 from palm.connectors.sql.stored_keys import StoredKeys
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
+from palm.named_jobs.job_journal import CommitsLost
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_result
-from palm.named_jobs.shared_state import CommitsLost
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
 from palm.payloads.table_codec import STREAM_PREFIX

@@ -23,8 +23,9 @@ from palm.direct.client.workers import Workers
 from palm.direct.messages import encode_options
 from palm.errors import BadRequest
 from palm.named_jobs.direct_run import DirectRun
+from palm.named_jobs.job_threads import JobThreads
+from palm.named_jobs.queues import OutcomeQueue
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.shared_state import SharedState
 
 REPORT_INTERVAL_S = 1.0
 STOP_REQUEST_INTERVAL_S = 0.1
@@ -62,39 +63,38 @@ class DirectJob:
         _raise_failed_key_later(context)
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
-        shared = context.shared
-        workers = Workers(shared, self._route[0].server)
+        workers = Workers(context.client.core, context.threads, self._route[0].server)
         workers.check_any_allowed()
         self._source.open(run.job)
         source = FilesInternals(self._source)
         plan = Plan(context, source, len(workers))
         self._share_hidden_directories()
-        publisher = Publisher(shared, plan, self._sinks)
+        publisher = Publisher(context, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):
             workers.require_current()
         sink_formats = [target.format for target in publisher.targets()]
-        needs = ChunkNeeds(source.read_options, plan.splits.values(), sink_formats, shared.types)
+        needs = ChunkNeeds(source.read_options, plan.splits.values(), sink_formats, context.traits.types)
         needs.warn_of_rows_as_text()
         if needs.needs_current_workers(all_are_current=workers.are_all_current):
             workers.require_current()
         sender = SplitSender(context, run.options, source, plan, workers, publisher)
         is_first_run = not plan.rows
         run.has_workers_busy = True
-        shared.spawn("sender", sender.run)
+        context.threads.spawn("sender", sender.run)
 
-        rounds = _Rounds(run, shared, plan, workers, publisher, sender)
+        rounds = _Rounds(run, context.threads, context.outcome_queue, plan, workers, publisher, sender)
         if not rounds.finish():
             return False
-        if shared.is_reducing:
+        if context.traits.is_reducing:
             sender.add(plan.add_merges(len(workers)))
             if not rounds.finish():
                 return False
             _raise_failed_key_later(context)
-        if self._sinks and is_first_run and plan.rows and not plan.has_written and shared.late_error is None:
+        if self._sinks and is_first_run and plan.rows and not plan.has_written and context.threads.late_error is None:
             logging.getLogger("palm.client").warning(
                 "job %r: none of its %d messages had a result, so no rows were written, and an output file may now be "
                 "empty. Check run.failures(), and the function's return value",
-                shared.name,
+                context.name,
                 plan.rows,
             )
         return True
@@ -111,7 +111,8 @@ class _Rounds:
     """Watches over the splits while the sender runs them."""
 
     run: DirectRun
-    shared: SharedState
+    threads: JobThreads
+    outcome_queue: OutcomeQueue
     plan: Plan
     workers: Workers
     publisher: Publisher
@@ -119,17 +120,16 @@ class _Rounds:
 
     def finish(self) -> bool:
         """Publish files as they are committed, until no split is left. Returns False if the run is interrupted."""
-        shared = self.shared
         plan = self.plan
         progress = _ProgressLog(plan)
         while not self.run.is_interrupted:
-            shared.wait(lambda: plan.unpublished or not plan.splits or self.run.is_interrupted, REPORT_INTERVAL_S)
-            with shared.changed:
+            self.threads.wait(lambda: plan.unpublished or not plan.splits or self.run.is_interrupted, REPORT_INTERVAL_S)
+            with self.threads.changed:
                 is_finished = not plan.splits
             self.publisher.publish_committed()
             self.workers.refresh()
             if is_finished:
-                shared.flush()  # the sinks may delete their hidden directories next
+                self.outcome_queue.flush()  # the sinks may delete their hidden directories next
                 return True
             self.workers.check_still_allowed()
             progress.report()
@@ -138,7 +138,7 @@ class _Rounds:
 
     def _collect_finished_rows(self) -> None:
         while self.sender.request_early_answers():
-            self.shared.wait(lambda: False, STOP_REQUEST_INTERVAL_S)
+            self.threads.wait(lambda: False, STOP_REQUEST_INTERVAL_S)
         self.publisher.publish_committed()
 
 
@@ -165,7 +165,7 @@ def _raise_failed_key_later(context: SenderContext) -> None:
     failed_keys = context.read(partial(load_failed_keys, context.id))
     if failed_keys:
         _, error = failed_keys[0]
-        context.shared.late_error = error
+        context.threads.late_error = error
 
 
 def _refusal(reason: str, remedy: str = "") -> BadRequest:

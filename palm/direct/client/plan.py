@@ -53,7 +53,7 @@ class Plan:
     """Loads the job's state, and adds splits for the files that it does not have yet. Raises JobChanged if a file
     has changed that the job has begun to read.
 
-    The attributes are ahead of the journal until the next commit. They change only under `SharedState.changed`.
+    The attributes are ahead of the journal until the next commit. They change only under `JobThreads.changed`.
 
     Attributes:
         inputs: The job's files.
@@ -68,12 +68,15 @@ class Plan:
 
     def __init__(self, context: SenderContext, source: FilesInternals, workers: int) -> None:
         self._context = context
-        self._shared = context.shared
+        self._threads = context.threads
+        self._outcome_queue = context.outcome_queue
+        self._traits = context.traits
+        self._prefix = context.prefix
         self._workers = workers
         location, listing = source.list_input()
         self.rows, stored = context.read(self._load)
         if stored and not self.rows:  # nothing has been done, so the files may change
-            self._shared.record(Progress(write=self._delete_records))
+            self._outcome_queue.record(Progress(write=self._delete_records))
             stored = []
 
         self.splits = _in_input_order(_decode(stored, _SPLIT, Split))
@@ -110,7 +113,7 @@ class Plan:
         splits, or None if nothing has changed. Raises JobChanged if the job cannot continue.
         """
         listing = self.inputs.list_again()
-        with self._shared.changed:
+        with self._threads.changed:
             pending = self._pending_ranges()
             ranges = {file_range.name: pending[file_range.name] for file_range in self.splits[key].ranges}
             change = self.inputs.compare_during_run(listing, ranges)
@@ -137,9 +140,9 @@ class Plan:
             return []
         records = [
             _Record(_FILES, b"", pack(self.inputs.files)),
-            _Record(DIRECT_REDUCES, b"", b"1" if self._shared.is_reducing else None),
+            _Record(DIRECT_REDUCES, b"", b"1" if self._traits.is_reducing else None),
         ]
-        with self._shared.changed:
+        with self._threads.changed:
             splits = self._drop_ranges(change.dropped, records)
             splits += sizing.first_splits(change.added, max(1, self._workers))
             keys = self._add_splits(splits, records)
@@ -160,7 +163,7 @@ class Plan:
     def _failures_of(self, change: InputChange) -> list[FailedRow]:
         failures = []
         for sequence, (name, reason) in enumerate(change.failures, self.rows):
-            id = f"{self._shared.prefix}{sequence}"
+            id = f"{self._prefix}{sequence}"
             failures.append(FailedRow(id, encodable(name), None, b"", unreadable=escape_for_storage(reason)))
         return failures
 
@@ -168,7 +171,7 @@ class Plan:
 
     def replace_split(self, key: bytes, splits: Sequence[Split]) -> list[bytes]:
         records: list[_Record] = []
-        with self._shared.changed:
+        with self._threads.changed:
             self._remove_split(key, records)
             keys = self._add_splits(splits, records)
             self._save(records)
@@ -177,7 +180,7 @@ class Plan:
     def commit_answer(self, key: bytes, rest: Sequence[Split], answer: Answer) -> list[bytes]:
         """Replace a split with its rest, and store what it has done, in one transaction."""
         records = [_Record(_TABLE, table.id.encode(), pack(table)) for table in answer.tables]
-        with self._shared.changed:
+        with self._threads.changed:
             split = self.splits[key]
             ended = self._end_rows(answer, has_keys=bool(split.partitions))
             if answer.bundled_rows:
@@ -196,7 +199,7 @@ class Plan:
         return keys
 
     def forget_published(self, keys: Sequence[bytes]) -> None:
-        with self._shared.changed:
+        with self._threads.changed:
             for key in keys:
                 del self.unpublished[key]
             self._save([_Record(_UNPUBLISHED, key, None) for key in keys])
@@ -245,7 +248,7 @@ class Plan:
             partitions = range(PARTITIONS * number // count, PARTITIONS * (number + 1) // count)
             splits.append(Split(partitions=list(partitions)))
         records = [_Record(_MERGING, b"", b"")]
-        with self._shared.changed:
+        with self._threads.changed:
             self.is_merging = True
             keys = self._add_splits(splits, records)
             self._save(records)
@@ -272,8 +275,8 @@ class Plan:
     def _save(self, records: list[_Record], *writes: _Write) -> None:
         """Queue a write for the next commit. The caller holds the lock, so writes have the order of the changes."""
         records.append(_Record(DIRECT_SHARE, b"", b"%.4f" % self.share_done))
-        self._shared.record(Progress(write=partial(self._write, records, writes)))
-        self._shared.changed.notify_all()
+        self._outcome_queue.record(Progress(write=partial(self._write, records, writes)))
+        self._threads.changed.notify_all()
 
     def _write(self, records: list[_Record], writes: Sequence[_Write], tx: Transaction) -> None:
         StateTable(self._context.id, DIRECT_STAGE).save(tx, records)

@@ -18,7 +18,7 @@ from palm.direct.messages import Target
 from palm.direct.splits import WrittenFile
 from palm.errors import ConnectorError
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.sender_context import SenderContext
 from palm.payloads.column_types import kind_of, scalars_in
 
 
@@ -37,8 +37,10 @@ class Publisher:
         needs_schema: Whether the first results must settle the schema of a Parquet folder before other splits write.
     """
 
-    def __init__(self, shared: SharedState, plan: Plan, sinks: Sequence[Files]) -> None:
-        self._shared = shared
+    def __init__(self, context: SenderContext, plan: Plan, sinks: Sequence[Files]) -> None:
+        self._threads = context.threads
+        self._journal = context.journal
+        self._outcome_queue = context.outcome_queue
         self._plan = plan
         self._sinks: list[_OpenSink] = []
         for files in sinks:
@@ -46,7 +48,7 @@ class Publisher:
             assert sink is not None, "the named job has opened its sinks"
             self._sinks.append(_OpenSink(files, sink, sink.stored_schema()))
         lacks_schema = any(opened.sink.is_parquet_folder and not opened.schema for opened in self._sinks)
-        self.needs_schema = lacks_schema and _has_open_types(shared.types)
+        self.needs_schema = lacks_schema and _has_open_types(context.traits.types)
 
     def targets(self) -> list[Target]:
         """Describe the sinks for a worker."""
@@ -63,31 +65,30 @@ class Publisher:
 
     def publish_committed(self) -> None:
         """Commit the answers that have arrived, and publish their files. Repeating this after a crash is harmless."""
-        with self._shared.changed:
+        with self._threads.changed:
             unpublished = dict(self._plan.unpublished)
         if not unpublished:
             return
-        self._shared.flush()
+        self._outcome_queue.flush()
         files = list(chain.from_iterable(unpublished.values()))
         for index, opened in enumerate(self._sinks):
             if attempts := [Attempt(file.name, file.id, file.partition) for file in files if file.sink == index]:
-                self._shared.retry(partial(opened.sink.publish, attempts))
+                self._journal.retry(partial(opened.sink.publish, attempts))
         self._plan.forget_published(list(unpublished))
 
     def _check_present(self, opened: _OpenSink, names: list[str]) -> None:
         outside = [name for name in names if os.path.basename(name) != name]
         if missing := outside or opened.sink.find_missing(names):
-            self._shared.transact(self._shared.check_owner, read_only=True)  # a new owner may have finished the job
+            self._journal.transact(self._journal.check_owner, read_only=True)  # a new owner may have finished the job
             raise ConnectorError(f"a worker's file {missing[0]!r:.80} is missing from {opened.files}")
 
     def _accepts_schema(self, file: WrittenFile) -> bool:
-        shared = self._shared
         opened = self._sinks[file.sink]
         if file.schema is None or file.schema == opened.schema:
             return True
-        shared.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
-        is_accepted = shared.retry(partial(opened.sink.adopt_schema, file.schema))
-        opened.schema = shared.retry(opened.sink.stored_schema)
+        self._threads.wait(lambda: not self._plan.unpublished)  # the earlier files may have to be written again
+        is_accepted = self._journal.retry(partial(opened.sink.adopt_schema, file.schema))
+        opened.schema = self._journal.retry(opened.sink.stored_schema)
         return is_accepted
 
 

@@ -51,7 +51,7 @@ class _Sent(NamedTuple):
 
 
 class SplitSender:
-    """Sends the splits of one run. Its state changes only under `SharedState.changed`.
+    """Sends the splits of one run. Its state changes only under `JobThreads.changed`.
 
     Splits stay here until a worker is free, because the size that suits one depends on how many are left.
     """
@@ -65,7 +65,10 @@ class SplitSender:
         workers: Workers,
         publisher: Publisher,
     ) -> None:
-        self._shared = context.shared
+        self._client = context.client
+        self._threads = context.threads
+        self._input_queue = context.input_queue
+        self._traits = context.traits
         self._route = context.route
         self._options = options
         self._source = source
@@ -89,9 +92,9 @@ class SplitSender:
 
     def add(self, keys: list[bytes]) -> None:
         """Queue splits of the plan, ahead of all others."""
-        with self._shared.changed:
+        with self._threads.changed:
             self._queue.extendleft(reversed(keys))
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
 
     def run(self) -> None:
         """Send splits until the job's input has ended."""
@@ -99,7 +102,7 @@ class SplitSender:
         if first is None:
             return
         route = (Stage(self._route[0].server, SPLIT),)
-        self._segment = Segment(self._shared, route, self._split_options, first, self._next_inputs, sends_records=False)
+        self._segment = Segment(self._client, route, self._split_options, first, self._next_inputs, sends_records=False)
         self._segment.run(self._on_endings)
 
     def request_early_answers(self) -> bool:
@@ -107,7 +110,7 @@ class SplitSender:
 
         Repeat this while waiting, because a request can be lost, or overtake its split.
         """
-        with self._shared.changed:
+        with self._threads.changed:
             self._is_stopping = True
             sequences = list(self._in_flight)
         if not sequences or not self._workers.are_all_current:  # release 0.7.0 fails on such a request
@@ -120,9 +123,8 @@ class SplitSender:
 
     def _next_inputs(self) -> Inputs | None:
         """Wait until a worker is free, and return the next split."""
-        shared = self._shared
-        with shared.changed:
-            shared.wait(lambda: shared.has_all_inputs or self._can_send())
+        with self._threads.changed:
+            self._threads.wait(lambda: self._input_queue.has_all_inputs or self._can_send())
             key = self._next_key()
             if key is None:
                 return None
@@ -136,7 +138,7 @@ class SplitSender:
             if key in self._downloaded_by:
                 self._split_options.preferred[sequence] = self._downloaded_by.pop(key)
         payload = encode_request(request, needs_current_worker=self._workers.must_be_current)
-        return Inputs([sequence], [f"{shared.prefix}split.{key.hex()}"], [payload])
+        return Inputs([sequence], [f"{self._client.prefix}split.{key.hex()}"], [payload])
 
     def _next_key(self) -> bytes | None:
         for key in self._queue:
@@ -155,26 +157,25 @@ class SplitSender:
     @property
     def _is_probing(self) -> bool:
         """Whether the next results must settle the schema of a Parquet folder, before other splits write."""
-        writes_results = self._plan.is_merging or not self._shared.is_reducing
+        writes_results = self._plan.is_merging or not self._traits.is_reducing
         return self._publisher.needs_schema and writes_results
 
     def _request_for(self, split: Split, survey: Survey | None) -> SplitRequest:
-        shared = self._shared
         workers = len(self._workers)
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
         left_bytes = self._plan.left_bytes - self._estimate_read_bytes()
         share_bytes = self._pace.share_bytes(left_bytes, workers)
         return SplitRequest(
             split=split,
-            prefix=shared.prefix,
+            prefix=self._client.prefix,
             functions=[stage.function for stage in self._route],
             url=self._source.url,
             options=encode_options(self._source.read_options),
             text_columns=self._plan.inputs.text_columns,
-            types=shared.types.dump(),
+            types=self._traits.types.dump(),
             targets=self._publisher.targets(),
             deadline_s=self._options.deadline,
-            max_payload_bytes=shared.core.max_payload_bytes,
+            max_payload_bytes=self._client.core.max_payload_bytes,
             run_s=sizing.FIRST_RUN_S if self._is_probing else self._pace.run_s(share_bytes, workers),
             piece_bytes=sizing.piece_bytes(split, share_bytes),
             max_pieces=1 if self._has_caches else max(2, workers),
@@ -211,7 +212,7 @@ class SplitSender:
         for sequence, ending in zip(sequences, endings, strict=True):
             sent = self._in_flight[sequence]
             next_keys = self._on_ending(sent.key, sent.split, ending)
-            with self._shared.changed:
+            with self._threads.changed:
                 del self._in_flight[sequence]
                 self._split_options.preferred.pop(sequence, None)
                 if sent.survey is not None:
@@ -240,11 +241,11 @@ class SplitSender:
         rest = self._rest_of(split, answer)
         if answer.ran_s and self._is_probing and answer.needed_survey is None:
             self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
-        self._shared.types.add_dumped(answer.types)
+        self._traits.types.add_dumped(answer.types)
         keys = self._plan.commit_answer(key, rest, answer)
         if not split.partitions:
             _count_rows(self._split_options.rows, answer)
-        with self._shared.changed:
+        with self._threads.changed:
             self._problems.pop(key, None)
             self._surveys.add_answer(split, answer)
             if keys and self._has_caches:
@@ -279,7 +280,7 @@ class SplitSender:
             self._workers.check_any_allowed()
             time.sleep(RESEND_PAUSE_S)
             return
-        with self._shared.changed:
+        with self._threads.changed:
             problems = self._problems.setdefault(key, Counter())
             problems[peer] += 1
             if problem.has_reconnected and problems[peer] == 1:
@@ -291,9 +292,9 @@ class SplitSender:
             if not problem.is_local or not untried:
                 error = _ERRORS.get(problem.error_class, ConnectorError)(problem.text)
                 self._plan.forget_unread(key)
-                self._shared.stop(error)  # under the lock, or the job could find no splits left, and finish
+                self._threads.stop(error)  # under the lock, or the job could find no splits left, and finish
                 raise error
-        self._shared.warn(f"the worker {peer} gets no splits for now: {problem.text}")
+        self._threads.warn(f"the worker {peer} gets no splits for now: {problem.text}")
 
 
 def _count_rows(rows: RowSummary, answer: Answer) -> None:

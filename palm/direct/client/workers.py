@@ -6,7 +6,8 @@ import time
 
 from palm.core.message import Instance, Peer
 from palm.errors import BadRequest
-from palm.named_jobs.shared_state import SharedState
+from palm.messaging.core import ClientCore
+from palm.named_jobs.job_threads import JobThreads
 
 AVOID_S = 30.0
 """How long a worker that could not reach the files gets no splits, and how long a job waits for one that may."""
@@ -15,7 +16,7 @@ AVOID_S = 30.0
 class Workers:
     """The instances of a server that were started with `--allow-files`, and are not draining.
 
-    The attributes change only under `SharedState.changed`.
+    The attributes change only under `JobThreads.changed`.
 
     Attributes:
         avoided: The workers that get no splits for now. The client's load balancer reads this very set.
@@ -24,12 +25,13 @@ class Workers:
         must_be_current: Whether the job has an option that such an instance would get wrong.
     """
 
-    def __init__(self, shared: SharedState, server: str) -> None:
+    def __init__(self, core: ClientCore, threads: JobThreads, server: str) -> None:
         self.avoided: set[Peer] = set()
         self.are_all_current = False
         self.has_instances = False
         self.must_be_current = False
-        self._shared = shared
+        self._core = core
+        self._threads = threads
         self._server = server
         self._instances: dict[Peer, Instance] = {}
         self._failed_at: dict[Peer, float] = {}
@@ -46,7 +48,7 @@ class Workers:
 
     def refresh(self) -> None:
         """Look the instances up again, and give those that were avoided long enough another chance."""
-        core = self._shared.core
+        core = self._core
         engine = core.run_steps(core.connect)
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
         links = [link for link in links if link.instance.server == self._server]
@@ -59,7 +61,7 @@ class Workers:
         if not links or allowed:
             self._allowed_at = now
         instances = [link.instance for link in allowed if link.instance.runs_splits and not link.draining]
-        with self._shared.changed:
+        with self._threads.changed:
             self._instances = {instance.peer: instance for instance in instances}
             self.are_all_current = not outdated
             self.has_instances = bool(links)
@@ -70,7 +72,7 @@ class Workers:
             if self.must_be_current:
                 self._outdated |= outdated
                 self.avoided |= self._outdated
-            self._shared.changed.notify_all()
+            self._threads.changed.notify_all()
 
     def require_current(self) -> None:
         """Give no splits to instances of release 0.7.0. Raises BadRequest if there are only such instances."""
@@ -83,7 +85,7 @@ class Workers:
         return peer in self._outdated
 
     def avoid(self, peer: Peer) -> None:
-        with self._shared.changed:
+        with self._threads.changed:
             self._failed_at[peer] = time.monotonic()
             self.avoided.add(peer)
 

@@ -97,10 +97,10 @@ class StreamSender:
         self._ranked_from = 1 + stateful[-1].index
         """The index in the route at which events get their ranks."""
         self._next_rank = 0
-        job.shared.has_set_aside = job.read(partial(has_ranks, job.id))
+        job.traits.has_set_aside = job.read(partial(has_ranks, job.id))
         self._waiting = Events()
         """The inputs that are waiting for the next batch."""
-        self._numbered, self._last_record = Numbered(job.shared.prefix), NO_RECORD
+        self._numbered, self._last_record = Numbered(job.prefix), NO_RECORD
         self._is_finished = False
         self._retries = -1
         rows = job.read(lambda tx: tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [job.id]))
@@ -114,12 +114,12 @@ class StreamSender:
         while not self._is_finished or self._waiting:
             if not self._waiting:
                 self._take_inputs(self._size.limit, self._idle_timeout_s())
-            if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
+            if self._retries != (retries := self._job.journal.retries):  # an operator has asked for something
                 self._retries, self._retry_size = retries, BatchSize()
                 for stage in self._watermarked:
                     stage.apply_reset()
                 self._retry_steps()
-            is_replay = bool(self._waiting) and self._waiting.sequences[0] in self._job.shared.retrying
+            is_replay = bool(self._waiting) and self._waiting.sequences[0] in self._job.open_messages.retrying
             if self._waiting:
                 self._process_inputs(self._next_batch(is_replay), is_replay)
             # A reopened window would otherwise give a new result after every batch of its replayed events.
@@ -150,7 +150,7 @@ class StreamSender:
         """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until it has `count` events."""
         size_bytes = self._waiting.size_bytes if len(self._waiting) < count else 0
         while len(self._waiting) < count and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
-            inputs = self._job.shared.next_inputs(timeout_s)
+            inputs = self._job.input_queue.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
@@ -168,7 +168,7 @@ class StreamSender:
         they would resume behind newer messages.
         """
         count = (self._retry_size if is_retry else self._size).limit
-        if retrying := self._job.shared.retrying:
+        if retrying := self._job.open_messages.retrying:
             others = (index for index, one in enumerate(self._waiting.sequences) if (one in retrying) != is_retry)
             count = min(count, next(others, count))
         for stage in self._timed.values():
@@ -319,7 +319,7 @@ class StreamSender:
             later.postpone(range(len(later)))
             set_aside += set_aside_in(later, index)
         if index == self._ranked_from:
-            start = max(self._next_rank, self._job.shared.commits * RANKS_PER_COMMIT)
+            start = max(self._next_rank, self._job.journal.commits * RANKS_PER_COMMIT)
             self._next_rank, ranks = start + len(events), events.ranks
             events.ranks = list(range(start, self._next_rank))
             if starting:  # a retry keeps the rank of its first attempt
@@ -337,9 +337,9 @@ class StreamSender:
         """Queue a batch for the next commit. `sequences` are the messages that have finished, and `errors` holds the
         errors of those that had failed before this batch.
         """
-        shared, emitted = self._job.shared, list[tuple[str, bytes | PalmError]]()
+        emitted = list[tuple[str, bytes | PalmError]]()
         for event in filterfalse(attrgetter("is_postponed"), set_aside):
-            shared.has_set_aside |= event.rank is not None
+            self._job.traits.has_set_aside |= event.rank is not None
             if isinstance(event.error, MessageFailed):
                 event.error.sequence = event.sequence
             if event.sequence is not None:
@@ -353,9 +353,11 @@ class StreamSender:
         else:
             ranks = dict(zip(sequences, results.ranks, strict=True))
         changes.writes.append(partial(save_set_aside, self._job.id, set_aside, self._timed_from))
-        shared.flush()  # the stages rely on there being at most one uncommitted batch
-        shared.set_preparing(bool(self._waiting))
-        shared.record(Progress(sequences, endings, emitted, self._stages[-1].gives, changes.write, ranks))
+        self._job.outcome_queue.flush()  # the stages rely on there being at most one uncommitted batch
+        self._job.outcome_queue.set_preparing(bool(self._waiting))
+        self._job.outcome_queue.record(
+            Progress(sequences, endings, emitted, self._stages[-1].gives, changes.write, ranks)
+        )
 
 
 def _endings_of(
@@ -399,7 +401,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
         if start < index:
             stages.append(StatelessStages(job, start, slice_route(route, start, index)))
         description = _fetch_description(job, index)
-        if description.timers is not None and job.shared.is_incremental:
+        if description.timers is not None and job.is_incremental:
             raise stage_refusal(route[index], "TimedServer")
         if description.timers is not None:
             stages.append(timed := TimedStage(job, index, description, reads_source=reads_source))
@@ -417,7 +419,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
 
 def _fetch_description(job: SenderContext, index: int) -> Description:
     request = encode_request(Request("describe", accepts_timers=True))
-    [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.shared.prefix}describe"], [request]))
+    [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
     if isinstance(ending, PalmError):
         raise ending
     assert isinstance(ending, bytes), "a stateful function gives one result"

@@ -111,7 +111,7 @@ def resume(
     """
     sequences: list[Any] = batch.sequences
     index_of = {sequence: index for index, sequence in enumerate(sequences) if sequence < first_new}
-    job.shared.flush()  # an earlier batch's rows may not be committed yet
+    job.outcome_queue.flush()  # an earlier batch's rows may not be committed yet
     rows = [row for row in job.read(partial(_load_rows, job.id, list(index_of))) if row.sequence in index_of]
     rejected = job.read(partial(load_rejected_messages, job.id, list(index_of)))
     rejected_ids = {sequence: batch.id_at(index_of[sequence]) for sequence in rejected}
@@ -161,7 +161,7 @@ def take_queued_steps(
 
     Returns the stage, the events, and the keys of the timers.
     """
-    job.shared.flush()
+    job.outcome_queue.flush()
     query = (
         "SELECT number, stage, id, payload, error FROM palm_stream_failures "
         f"WHERE job = ? AND is_queued = 1 AND {RETRIABLE_STEPS} ORDER BY stage DESC, number LIMIT ?"

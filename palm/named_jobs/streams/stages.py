@@ -112,10 +112,10 @@ class StatelessStages:
     def process(self, events: Events, changes: Changes) -> Events:
         ids = events.ids_at(range(len(events)))
         names = list(zip(events.sequences, map(escape_for_storage, ids), strict=True))
-        self._job.shared.set_preparing(False)
+        self._job.outcome_queue.set_preparing(False)
         if new := where([name not in self._sent for name in names]):
             self._sent.update(names)
-            self._job.shared.spawn("sender", partial(self._send, pick(names, new), _inputs_of(events.select(new))))
+            self._job.threads.spawn("sender", partial(self._send, pick(names, new), _inputs_of(events.select(new))))
         finished = names[: self._wait(names, time.monotonic() + changes.patience_s)]
         self._sent.difference_update(finished)
         endings = [*map(self._endings.pop, finished), *[POSTPONED] * (len(names) - len(finished))]
@@ -136,7 +136,7 @@ class StatelessStages:
 
     def _wait(self, names: list[Name], stop_at: float) -> int:
         """Wait for all the events, or after `stop_at` for the first whole source messages. Returns their number."""
-        while not self._job.shared.wait(lambda: all(map(self._endings.__contains__, names)), POLL_INTERVAL_S):
+        while not self._job.threads.wait(lambda: all(map(self._endings.__contains__, names)), POLL_INTERVAL_S):
             if time.monotonic() > stop_at:
                 count = len(list(takewhile(self._endings.__contains__, names)))
                 while 0 < count < len(names) and names[count][0] == names[count - 1][0] is not None:
@@ -217,16 +217,16 @@ class WatermarkedStage(ABC):
 
     @property
     def awaits_unread_records(self) -> bool:
-        partitions = self._job.shared.partitions
+        partitions = self._job.source_status.partitions
         return None in partitions.values() if partitions else self._watermarks.has_partitions
 
     def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
         """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
         # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
-        partitions = self._job.shared.partitions
+        partitions = self._job.source_status.partitions
         self._advance_to(self._reachable(partitions, next_sequence if has_backlog() else inf))
         if self._reads_source:
-            self._job.shared.watermark_holder = self._watermarks.holder
+            self._job.source_status.watermark_holder = self._watermarks.holder
         if time.monotonic() - self._explained_at >= EXPLAIN_INTERVAL_S:
             self._explain(self._watermarks.holder)
 
@@ -235,7 +235,9 @@ class WatermarkedStage(ABC):
         explanation, self._explained_at = None, time.monotonic()
         if holder is not None and self.is_held_back:
             state = (
-                "has not been read to its end" if self._job.shared.partitions.get(holder) is None else "is not idle yet"
+                "has not been read to its end"
+                if self._job.source_status.partitions.get(holder) is None
+                else "is not idle yet"
             )
             text = (
                 f"the watermark of {self._job.route[self.index]} waits for {describe_partition(holder)}, which {state}"
@@ -243,7 +245,7 @@ class WatermarkedStage(ABC):
             explanation = escape_for_storage(text).encode()
         if explanation != self._explanation:
             self._explanation = explanation
-            self._job.shared.record(
+            self._job.outcome_queue.record(
                 Progress(write=partial(self._explanations.save, rows=[(self.index, b"", explanation)]))
             )
 
@@ -256,7 +258,7 @@ class WatermarkedStage(ABC):
             self._on_reset(reset_to)
             clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
             changes = Changes([self._save_watermarks(), write_of(clear, *self._key, reset_to)])
-            self._job.shared.record(Progress(write=changes.write))
+            self._job.outcome_queue.record(Progress(write=changes.write))
 
     @abstractmethod
     def close_all(self, *, is_finished: bool) -> None:
@@ -279,7 +281,7 @@ class WatermarkedStage(ABC):
         if watermark_us > (before := self._watermarks.combined):
             self._watermarks.combined = watermark_us
             self._on_advance(before)
-            self._job.shared.record(Progress(write=self._save_watermarks()))
+            self._job.outcome_queue.record(Progress(write=self._save_watermarks()))
 
     def _load_watermarks(self, tx: Transaction) -> None:
         query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
@@ -481,7 +483,7 @@ class WindowedStage(WatermarkedStage):
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
-        id = f"{self._job.shared.prefix}window.{self.index}.{start_us}.{key.decode()}"
+        id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
         if end_us <= self._reopened_until:  # sinks would take a corrected result with the same id for a duplicate
             id += f".{zlib.crc32(value):08x}"
         return id, msgspec.json.encode(result)
@@ -551,7 +553,7 @@ class _StatefulServer:
             before.update(zip(new, self._load(new, reopened_until), strict=True))
         self._states = after = before.copy()
         results = self._sender.apply(events, indexes, after, windows, changes.patience_s)
-        types = self._job.shared.types
+        types = self._job.traits.types
         if windows and self._has_json_windows and types.is_untyped_stage(self._index, is_windowed=True):
             _restore_window_digits(events, windows, before, after, types.source)
         changes.writes.append(partial(self._save, before, after))
@@ -560,7 +562,7 @@ class _StatefulServer:
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
-        self._job.shared.flush()
+        self._job.outcome_queue.flush()
         return self._job.read(query)
 
     def forget_states(self) -> None:
@@ -597,7 +599,7 @@ class _StatefulServer:
         if self.needs_times:
             return send_to_timed_servers(self._job, self._index, ids, payloads, _has_no_times)
         if operation == "apply":
-            self._job.shared.set_preparing(False)
+            self._job.outcome_queue.set_preparing(False)
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
 
 
@@ -634,7 +636,7 @@ def send_to_timed_servers(
             raise BadRequest(
                 f"{job.route[index]} is a TimedServer, but has instances that are not: upgrade or stop them"
             )
-        job.shared.wait(lambda: False, POLL_INTERVAL_S)
+        job.threads.wait(lambda: False, POLL_INTERVAL_S)
 
 
 def _restore_window_digits(
@@ -652,7 +654,7 @@ def _restore_window_digits(
 
 def restore_digits(job: SenderContext, index: int, events: Events, results: Results) -> None:
     """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
-    types = job.shared.types
+    types = job.traits.types
     if types.is_untyped_stage(index, is_windowed=False) and types.may_lose_digits(b" ".join(events.payloads)):
         for n, payload in enumerate(events.payloads):
             if payload.startswith(b"{") and types.may_lose_digits(payload):

@@ -109,11 +109,11 @@ class StepSender:
         group_of = defaultdict[bytes, list[Entry]](cycle(groups).__next__)
         for entry in entries:
             group_of[entry.key].append(entry)
-        prefix = f"{self._job.shared.prefix}timer.{self._index}."
+        prefix = f"{self._job.prefix}timer.{self._index}."
         every = active = [_Partition(page, group, prefix, self._sends_singly) for group in groups if group]
         budget_ns = int(max(partitions.ROUND_S / len(every), partitions.MIN_REQUEST_S) * 1e9)
         while active := [one for one in active if one.prepare(budget_ns, min(max_steps / len(active) + 1, 2**31))]:
-            self._job.shared.set_preparing(False)
+            self._job.outcome_queue.set_preparing(False)
             ids, payloads = [one.request_id for one in active], [one.payload for one in active]
             for one, ending in zip(active, send_to_timed_servers(self._job, self._index, ids, payloads), strict=True):
                 one.on_ending(ending)

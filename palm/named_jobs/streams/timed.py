@@ -105,7 +105,7 @@ class TimedStage(WatermarkedStage):
         entries = self._admit(events, indexes)
         self._watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
         # No partition counts as idle here, because a decision by the clock is committed before it takes effect.
-        self._watermarks.combined = self._reachable(self._job.shared.partitions, -1)
+        self._watermarks.combined = self._reachable(self._job.source_status.partitions, -1)
         return self._run_page(entries, max(self._page_rows, len(events) + 1), changes)
 
     def release(self, limit: int, changes: Changes) -> Events:
@@ -117,7 +117,7 @@ class TimedStage(WatermarkedStage):
 
     def _admit(self, events: Events, indexes: Indexes) -> list[Entry]:
         """Advance the watermarks of the partitions over the events, and return those that are not late."""
-        watermarks, summary, retrying = self._watermarks, self._summary, self._job.shared.retrying
+        watermarks, summary, retrying = self._watermarks, self._summary, self._job.open_messages.retrying
         by_partition, combined, entries = watermarks.by_partition, watermarks.combined, []
         times_us = [events.times_us[index] for index in indexes]
         source_indexes: dict[Any, int] = {name: index for index, name in enumerate(self._job.merged)}
@@ -179,8 +179,10 @@ class TimedStage(WatermarkedStage):
     def follow_clock(self, has_backlog: bool) -> None:
         """Advance the watermark by real time, if the stage has no `time` or is idle."""
         if not self.has_time:
-            now_us, shared = round(time.time() * US_PER_S), self._job.shared  # any later input is stored after this
-            if not (self._reads_source and (has_backlog or shared.backlog or shared.open_chunks)):
+            now_us = round(time.time() * US_PER_S)  # any later input is stored after this
+            if not (
+                self._reads_source and (has_backlog or self._job.input_queue.backlog or self._job.open_messages.chunks)
+            ):
                 self._drift_to(now_us)
             return
         if self.idle_s is None or has_backlog or self.awaits_unread_records or self._files:
@@ -215,7 +217,7 @@ class TimedStage(WatermarkedStage):
     def close_all(self, *, is_finished: bool) -> None:
         """Release every event and timer, because the source is finished."""
         self._summary.has_ended = self.is_behind = True
-        self._job.shared.record(Progress(write=self._save_watermarks()))
+        self._job.outcome_queue.record(Progress(write=self._save_watermarks()))
 
     def _drift_to(self, watermark_us: int) -> None:
         is_lagging = watermark_us - self._watermarks.combined >= MAX_CLOCK_LAG_US
@@ -321,7 +323,7 @@ class TimedStage(WatermarkedStage):
 
     def retry_timers(self, keys: list[bytes], changes: Changes) -> None:
         """Make the failed timers of these keys due at the watermark, unless an event has set them again."""
-        self._job.shared.flush()
+        self._job.outcome_queue.flush()
         failed = [one for one in self._load_states(sorted(keys)).values() if one.due_us == NO_TIMER]
         self._arm(failed, changes)
 
@@ -331,7 +333,7 @@ class TimedStage(WatermarkedStage):
             changes = Changes([partial(self._server.table.save, rows=[(0, key, None) for _, key, _ in rows])])
             self._arm([KeyState(key, state) for _, key, state in rows], changes)
             changes.writes.append(self._save_watermarks())
-            self._job.shared.record(Progress(write=changes.write))
+            self._job.outcome_queue.record(Progress(write=changes.write))
 
     def _arm(self, keys: list[KeyState], changes: Changes) -> None:
         due_us = self._watermarks.combined

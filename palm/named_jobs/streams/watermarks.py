@@ -85,7 +85,7 @@ class Watermarks:
     def reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float, now: float) -> int:
         """Return the value to which `combined` can advance.
 
-        `partitions` is as in `SharedState.partitions`, and `processed` is the number of messages that the stage has
+        `partitions` is as in `SourceStatus.partitions`, and `processed` is the number of messages that the stage has
         seen.
         """
         if not partitions:  # the source has none, or this run has not read the source yet

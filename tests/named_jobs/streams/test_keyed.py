@@ -120,7 +120,7 @@ def test_commit_waits_until_the_next_batch_has_been_sent(monkeypatch) -> None:
     commit, was_preparing = runner._commit, []
 
     def logged_commit(shared, claim) -> None:
-        was_preparing.append(shared.is_preparing)
+        was_preparing.append(shared.outcome_queue.is_preparing)
         commit(shared, claim)
 
     monkeypatch.setattr(runner, "_commit", logged_commit)

@@ -12,7 +12,7 @@ import pytest
 
 from palm import Files, Merge, RecordBatch, RegisteredServer, Table, TimedServer
 from palm.errors import BadRequest, JobChanged, UnreadableRecord
-from palm.named_jobs import shared_state
+from palm.named_jobs import queues
 from palm.testing import simulate
 from tests.named_jobs.streams.test_timers import Schedule, results
 
@@ -122,7 +122,7 @@ def test_each_source_keeps_its_position_thread_and_identity():
 
 def test_source_with_the_lowest_watermark_is_read_first(monkeypatch):
     """Taking turns, the sparse source would be read to its end after a tenth of the dense one."""
-    monkeypatch.setattr(shared_state, "MAX_BACKLOG", 20)
+    monkeypatch.setattr(queues, "MAX_BACKLOG", 20)
     dense, sparse, leads = Counter(1000), Counter(100, step=10, size=5), []
 
     class Watching(Sorted):
