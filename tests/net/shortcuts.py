@@ -11,6 +11,8 @@ from pathlib import Path
 
 import palm
 from palm.core.client.fast_path import ClientFastPath
+from palm.core.node import NEVER_NS
+from palm.core.scheduling import balancer
 from palm.core.server.fast_path import ServerFastPath
 from palm.core.server.forwarder import Forwarder
 from palm.net.threads import executor
@@ -89,6 +91,9 @@ def install(patch) -> None:
     finish, preempt = RunQueue.finish, switched("preemption", bool)
     patch(RunQueue, "finish", finish_as_if_slow)
     patch(executor, "FLUSH_INTERVAL_NS", 0)
+    # A sender takes messages back from an instance that has stalled for a second, as one can on a loaded machine, and
+    # may send them again in another order. That is no shortcut, and would hide whether the shortcuts keep the order.
+    patch(balancer, "STUCK_NS", NEVER_NS)
 
 
 def switch(names: list[str]) -> None:
