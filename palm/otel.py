@@ -59,6 +59,21 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
 
     Raises:
         palm.errors.BadRequest: The server has already started, so its functions would not be traced.
+
+    The trace id of a function's span is in `self.message.trace` and in the records of `self.log`. A batch function runs
+    in the span of its first sampled message, to which the other messages' spans link. The functions of a
+    `ReduceServer`, and those in Java or JavaScript, pass the trace context on but have no spans.
+
+    | Attribute | Value |
+    | --- | --- |
+    | `rpc.system.name`, `rpc.system` | `palm` |
+    | `rpc.method`, `rpc.service` | `server/function`, and the server's name |
+    | `error.type` | the exception's type, if the call failed |
+    | `palm.route` | all stages, on the client span of a pipeline |
+    | `palm.message.id`, `palm.caller`, `palm.stage`, `palm.tries` | the values from `self.message`, on server spans |
+
+    The gateway always forwards `traceparent`, `tracestate` and up to 4 KiB of `baggage`. A malformed or repeated
+    `traceparent` starts a new trace.
     """
     if RING.get() is not None and not TRACING:
         raise BadRequest("palm.otel.instrument() must run before the server starts: call it in __init__ or on import")
@@ -88,6 +103,8 @@ def configure(service: str) -> TracerProvider:
 
     Raises:
         palm.errors.BadRequest: The exporter that `OTEL_TRACES_EXPORTER` names is not installed.
+
+    By default, spans are exported with OTLP over HTTP. `palm gateway --otel` does the same for the gateway.
     """
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider

@@ -48,8 +48,9 @@ TOPICS = {
 """The page's sections and their names, in order. Exceptions that are not listed are added to "Exceptions"."""
 
 MODULE_TOPICS = {
+    "Payloads, journals and file jobs": "payloads journal connectors direct",
     "Commands and limits": "cli.run cli.gateway cli.health cli.dlq cli.secure cli.registry cli.simulate cli.options "
-    "server.other_languages core.limits",
+    "cli.job server.other_languages core.limits",
     "The gateway": "gateway.app gateway.problems gateway.upload gateway.tasks gateway.task_access gateway.redaction "
     "gateway.memory",
     "Scenario files": "scenario.model scenario.distributions scenario.world scenario.jobs scenario.programs "

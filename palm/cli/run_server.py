@@ -25,6 +25,10 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
     Example:
         if __name__ == "__main__":
             run_server(Text, "text", ["upper"])
+
+    To pass arguments to the class, give a factory, as in `run_server(lambda: Guests(os.environ["TABLE"]), "guests")`.
+    `palm run` runs a file's `if __name__ == "__main__"` block only if the file uses `run_server`, and never for the
+    form `module:Class`.
     """
     handler = current_interceptor()
     if handler is not None:

@@ -33,6 +33,10 @@ class ClientCall:
     Attributes:
         route: The stages of the route, each as `"server.function"`.
         headers: The headers to send. Middleware can change the headers before it yields.
+
+    If middleware raises before its `yield`, nothing is sent. For a job or a stream it runs once, until the result
+    iterator ends or is closed, and the iterator raises its exceptions. An `AsyncClient` also accepts `async def`
+    middleware, except for named jobs, which run in a thread.
     """
 
     route: tuple[str, ...]

@@ -187,6 +187,9 @@ class Connector:
         linger_s: How long results may wait in the journal's outbox table before they are written to this sink. A longer
             wait gives the sink fewer and larger writes.
         needs_earlier: Internal: a function that says whether a result must wait for the results of earlier messages.
+
+    The methods of sources and sinks run on their own threads, and may block. After a restart, the position that `read`
+    gets comes from the journal.
     """
 
     linger_s: float = 0.0

@@ -200,8 +200,8 @@ class NamedJobs:
     def retry(self, name: str, *, late: bool = False) -> int:
         """Queue a job's failed messages to be sent again, with the same ids.
 
-        A running job sends them within a few seconds. If the job is not running, the next `Client.run` sends the queued
-        messages. Messages that failed because their source record was unreadable are not retried. Results of windows
+        A running job sends them within a few seconds, and before `Client.run` returns. Otherwise the next run sends
+        them. Messages that failed because their source record was unreadable are not retried. Results of windows
         and reductions that a sink has rejected are written to that sink again. The next run computes a reduction's
         failed keys again, and raises `BadRequest` if the totals of the retried messages could replace others in a keyed
         sink.

@@ -167,6 +167,33 @@ class Files(FileConnector):
     text if its first values differ in type. If a new column appears, or an empty one gets its first value, PALM warns
     that the reader must merge the schemas. The first value of a `datetime` field decides whether its column has a time
     zone, and PALM may then rewrite the earlier files.
+
+    **Messages.** The id of a whole file is its path, starting at the glob's first wildcard, and a sink that writes one
+    file for each result puts the message's id in place of `{id}`. Lines are sent in UTF-8. A chunk of any kind ends
+    early at about 4 MiB, and an exception fails all of it. Corrected options apply only to unread records, because a
+    retry sends the payloads that are stored in the journal. To read everything again, delete the job and replace its
+    output.
+
+    **CSV.** PALM detects the line endings, and chooses the delimiter among comma, semicolon, tab and `|`. Columns match
+    `types` and the function's fields whatever their case and spaces. In a `dict`, an empty cell is `""`. A sink warns
+    once about a cell that a spreadsheet would run as a formula, unless it has `spreadsheet=True`.
+
+    **Writing.** CSV and Parquet files get a column for each field, and a column `value` for results that are not
+    objects. The results of retried messages are added. A single file does not replace an existing one if every message
+    has failed. With `{id}`, a batch is written about every five seconds or 2 MiB, and PALM warns if the folder has
+    files of other jobs. The Parquet files of a job share one schema across partitions, restarts and retries; with
+    `replace=True`, it may differ from that of the replaced files. On S3, credentials for the output's prefix are
+    enough.
+
+    **Files that change.** Without `incremental=True`, the files are listed when a run starts, and a restart reads
+    whatever was added or changed after its saved position. In a compressed file, it has to decompress up to that
+    position. Finished files may be removed. If the current file was removed, one failed outcome reports it. `run`
+    raises `JobChanged` if a file was added before the position, a finished file changed its size, or the records
+    already read from the current file differ.
+
+    `run` raises `ConnectorError` if the source's bucket or directory is missing, or if records were unread and the
+    directory has no files at all, as when a volume is not mounted. If you have removed them on purpose, create an empty
+    file `_SUCCESS` there.
     """
 
     _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"

@@ -69,6 +69,10 @@ class Kafka(Connector):
 
     Raises:
         BadRequest: An argument is invalid, or confluent-kafka is not installed.
+
+    With `follow=False`, a source first waits for the transactions that are open at the end of the topic.
+    `self.message.record` has a record's key, headers and timestamp only if they fit into 7 KiB. A sink uses the text of
+    the field that `key` names, which is base64 for bytes.
     """
 
     def __init__(

@@ -64,6 +64,8 @@ class Query(Connector):
 
     Raises:
         BadRequest: An argument is invalid, or `sql` has several statements.
+
+    Every `?` is a placeholder, so use `jsonb_exists` instead of PostgreSQL's operator `?`.
     """
 
     __module__ = "palm"  # the name in pickles, which every release can import

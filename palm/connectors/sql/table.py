@@ -129,6 +129,14 @@ class Table(Connector):
     PostgreSQL limits names to 63 bytes. PALM refuses a longer name for a table, schema or key, and a result with a
     longer field fails. A `real` column holds about seven digits. PostgreSQL reads a time without a zone in the
     session's `TimeZone`.
+
+    A tuple fills all columns in order, and any other value that is not an object goes into the column `value`, or the
+    only column. Names are quoted, and values are passed as parameters. PALM widens the number columns of a table that
+    it has created if later results need it. A result is rejected if it has an unknown field, if a constraint or trigger
+    rejects it, or if its column would round it or drop its time zone.
+
+    With `key`, the update that is last in the source wins even if an earlier one spells the key differently. A pydantic
+    model has all its fields, even the unset ones, so return `model_dump(exclude_unset=True)` for a partial update.
     """
 
     __module__ = "palm"  # the name in pickles, which every release can import

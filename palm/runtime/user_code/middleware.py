@@ -77,6 +77,14 @@ def middleware(method: F, /) -> F:
     A `ReduceServer`, `KeyedServer` or `WindowedServer` cannot have middleware, because each of its calls handles the
     values of many messages. Middleware does not run for hooks, built-in functions or store operations, or when a unit
     test calls a method directly.
+
+    If middleware returns a value before its `yield`, the function does not run. `Forbidden` reaches the caller, and is
+    neither retried nor logged. Any other exception counts as the function's own, even after the `yield`, as with a
+    failed commit. Middleware can replace an exception with another. A message can fail after its middleware has
+    committed: if the commit outlasts the `timeout`, the caller stops waiting, or a later stage fails.
+
+    To give each concurrent message its own resource, such as a database session, set a context variable before the
+    `yield`.
     """
     if not inspect.isfunction(method):
         raise BadRequest(f"@palm.middleware needs a method, as in `def check(self, call)`, but got {method!r:.80}")

@@ -199,26 +199,58 @@ def function(
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
 
-    By default, a cancellation at once reaches the nested calls that the function is waiting for in these ways:
-    directly, in `await gather(...)`, `wait_for`, `to_thread` or a `TaskGroup`, or in a task that only its local
-    variables hold and that it awaits directly or with `gather` or `wait_for`. All other calls that were in progress
-    see it ten seconds after the caller's timeout. That includes `wait_for(gather(...))`, a `gather` kept in a variable,
-    `wait`, `as_completed`, `shield`, shared tasks and other threads. Calls that start later never see it. Before a
-    `TaskGroup` gets `JobCancelled`, its other tasks have 30 s to finish, or 60 s while a nested call is in progress.
+    **Cancellation.** A function that has started runs to its end, but can poll `self.message.cancelled`. That is true
+    once the caller has left, and after the message's deadline or the function's timeout. A nested function that has
+    seen it may have a partial result, so its caller gets `JobCancelled`. With `cancellable=True`, queued nested calls
+    are dropped, and the waiting function gets `JobCancelled`, or `CancelledError` in a coroutine.
 
-    The limits of 10 and 30 s count from the timeout of a call, even if it was cancelled earlier, and from the latest
-    one in a batch. They end when the function returns, and do not apply to jobs, streams, tasks or store operations.
+    **When a nested call sees it.** PALM tells a nested call at once only if it can be sure that no other message needs
+    the result. For example, the calls in `await gather(self.acall(...), self.acall(...))` belong to this message alone,
+    but a task in `self.rates` may be shared. Calls that start after the cancellation never see it.
 
-    An asynchronous generator whose caller has left is cancelled once it has been idle for five seconds in total, or at
-    once if it is `cancellable`. It is not idle while it waits for a nested call in one of the ways above.
+    | How the function waits for the call | When the call sees the cancellation |
+    | --- | --- |
+    | directly, or in `await gather(...)`, `wait_for`, `to_thread` or a `TaskGroup` | at once |
+    | in a task in a local variable only, awaited directly or with `gather` or `wait_for` | at once |
+    | in `wait_for(gather(...))`, or a `gather` that was assigned to a variable | 10 s after the caller's timeout |
+    | in `wait`, `as_completed`, `shield`, a shared task or another thread | 10 s after the caller's timeout |
 
-    With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
-    within a second. It gets five seconds to clean up if it is streaming or has seen the cancellation. A nested call
-    in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and the child has
-    five more to clean up. With `cancellable=False`, it is never stopped while it waits for a call.
+    **Time limits for nested calls.** Suppose that a call has a timeout of 60 s. Its function then has until second 90
+    to finish its nested calls, even if the call was cancelled earlier. After that, its wait or its next call raises
+    `JobCancelled`, an error is logged, and clean-up calls get ten more seconds. A batch counts from its latest timeout.
+    The limits of 10 and 30 s end when the function returns, and do not apply to jobs, streams, tasks or store
+    operations. A `deadline` leaves no extra time: once it has passed, every nested call raises `DeadlineExpired`.
 
-    The first child may take any time to start. A later one is replaced after three times the slowest startup so far,
-    but at least 30 seconds.
+    Before a `TaskGroup` gets `JobCancelled`, its other tasks have 30 s to finish, or 60 s while a nested call is in
+    progress. An asynchronous generator whose caller has left is cancelled once it has been idle for five seconds in
+    total, or at once if it is `cancellable`. It is not idle while it waits for a call as in the table's first two rows.
+
+    **Child processes.** One child starts with the instance, and more start when there is work. Each runs `__init__` and
+    `on_start`. The first may take any time to start. A later one is replaced after three times the slowest startup so
+    far, but at least 30 seconds.
+
+    A child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end within a second. It
+    gets longer in these cases:
+
+    - If it is streaming or has seen the cancellation, it has five seconds to clean up.
+    - A nested call in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and
+      the child has five more to clean up.
+    - With `cancellable=False`, it is never stopped while it waits for a nested call.
+
+    **Retries and timeouts.** A retry goes to another instance if there is one. Two tries never overlap: after a
+    timeout, the retry waits for the first try to return, and the message fails if that takes longer than the grace
+    period. Until a timed-out `def` function returns, its instance hands back the messages that need its thread.
+
+    A hung instance without a supervisor keeps running, for you to inspect with `py-spy dump`. systemd restarts it with
+    `Type=notify` and `Restart=on-failure`. To prevent a hang, a nested call raises `JobCancelled` two seconds before
+    the grace period ends, unless the function has `cancellable=False`.
+
+    **Batches.** One caller's deadline or cancellation does not affect the others. `self.message` and nested calls have
+    the latest deadline of the batch, and are cancelled only when all of its messages are.
+
+    **Rate limits.** Each retry counts as one call, and so does a whole batch. If the next call is over 4 s away at
+    every instance, a call waits until its deadline or timeout instead of being rejected early with `Overloaded`.
+    Restarts do not reset a limit whose interval is a second or more, and a changed `rate` applies at once.
     """
 
     def decorate(decorated: F) -> F:
