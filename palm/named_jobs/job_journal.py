@@ -36,12 +36,13 @@ class JobJournal:
         """The serial number of the last commit whose effects the run's threads can see."""
         self.retries = 0
         """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
+        self.owner = ""
+        """The fencing token of this run's claim."""
         self._core = core
         self._job_name = job_name
         self._threads = threads
         self._claimed: tuple[int, str] | None = None
         """The job's id and token, once it has been claimed. An id alone may be given out again after a failover."""
-        self._owner = ""
         self._seen_retries = 0
 
     @property
@@ -51,7 +52,7 @@ class JobJournal:
     def set_claim(self, job_id: int, token: str, owner: str) -> None:
         """Note that this run has claimed the job with the fencing token `owner`. Later transactions check the job."""
         self._claimed = (job_id, token)
-        self._owner = owner
+        self.owner = owner
 
     def transact(
         self, work: Callable[[Transaction], Value], *, read_only: bool = False, retry_for_s: float = JOURNAL_RETRY_S
@@ -98,7 +99,7 @@ class JobJournal:
     def check_owner(self, tx: Transaction) -> None:
         """Raise JobTakenOver unless this run still owns the job."""
         assert self._claimed is not None, "only a claimed job has sinks"
-        if not tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND owner = ?", [self._claimed[0], self._owner]):
+        if not tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND owner = ?", [self._claimed[0], self.owner]):
             self._check_history(tx, self.commits, 0)  # a failover may have lost the claim
             raise JobTakenOver(
                 f"another process has taken over the job {self._job_name!r}, and continues from its last commit"

@@ -295,7 +295,8 @@ class NamedJobRunner:
     def _create_sender_context(self, shared: SharedState, job: JobInfo) -> SenderContext:
         client = JobClient(self._core, shared.threads, job.prefix, shared.explain_holdup)
         return SenderContext(
-            job,
+            job.id,
+            job.name,
             self._route,
             self._spec.options,
             self._spec.source,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Callable, Iterator
+from typing import Callable, Iterator
 
 from palm.core.message import Instance
 from palm.core.route import Route
@@ -18,9 +18,6 @@ from palm.named_jobs.queues import InputQueue, OutcomeQueue
 from palm.named_jobs.run_state import OpenMessages, RouteTraits, SourceStatus
 from palm.named_jobs.sender import JobClient, SendOptions, send, send_each
 from palm.ports.journal import Transaction
-
-if TYPE_CHECKING:
-    from palm.named_jobs.jobs import JobInfo
 
 
 class SenderContext:
@@ -41,7 +38,8 @@ class SenderContext:
 
     def __init__(
         self,
-        job: JobInfo,
+        id: int,
+        name: str,
         route: Route,
         options: SendOptions,
         source: Source,
@@ -54,9 +52,9 @@ class SenderContext:
         source_status: SourceStatus,
         traits: RouteTraits,
     ) -> None:
-        self.id = job.id
-        self.name = job.name
-        self.prefix = job.prefix
+        self.id = id
+        self.name = name
+        self.prefix = client.prefix
         self.route = route
         self.client = client
         self.threads = client.threads
