@@ -152,6 +152,8 @@ class Description(msgspec.Struct):
     """Whether a request must have only one event, because the function has a timeout or a rate limit."""
     timers: tuple[int, float | None, bool] | None = None
     """For a `TimedServer`, `late` in microseconds, `idle`, and whether it has a `time` method."""
+    has_rate: bool | None = None
+    """Whether the function has a rate limit. Releases up to 0.7.0 do not say."""
 
 
 class Reply(msgspec.Struct, gc=False):

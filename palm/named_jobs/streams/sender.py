@@ -28,6 +28,7 @@ from palm.named_jobs.ranks import RANKS_PER_COMMIT, Ranks, has_ranks
 from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
+from palm.named_jobs.streams.concurrency import Concurrency
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
@@ -69,14 +70,24 @@ class BatchSize:
         """How long a stage may take for a batch, which is twice the target."""
         return 2 * max(TARGET_BATCH_S, 2 * self._fastest_s)
 
-    def record(self, count: int, seconds: float, size_bytes: int) -> None:
+    def record(self, count: int, seconds: float, size_bytes: int, concurrency: int = 0) -> None:
+        """Size the next batch by this one. It falls below `concurrency` only to save memory."""
         # With a slow function, even the smallest batch exceeds `TARGET_BATCH_S`. Let the batch grow as long as its
         # duration stays near the fastest seen, which means that there were idle workers.
         self._fastest_s = min(self._fastest_s, seconds)
         target_s = max(TARGET_BATCH_S, 2 * self._fastest_s)
-        headroom = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
+        memory_headroom = MAX_BATCH_BYTES / max(size_bytes, 1)
+        headroom = min(target_s / max(seconds, 1e-6), memory_headroom)
         wanted = int(count * min(headroom, MAX_BATCH_GROWTH))
-        self.limit = max(MIN_BATCH, min(MAX_BATCH, wanted if headroom < 1 else max(wanted, self.limit)))
+        if headroom >= 1:
+            wanted = max(wanted, self.limit)
+        lowest = min(concurrency, int(count * memory_headroom))
+        self.limit = min(MAX_BATCH, max(MIN_BATCH, lowest, wanted))
+
+    def record_postponed(self, count: int, concurrency: int) -> None:
+        """Size the next batch after `count` events of this one were postponed."""
+        # New events would wait behind those in flight, and then run in a group too small to keep the function busy.
+        self.limit = min(count, concurrency) if concurrency > MIN_BATCH else MIN_BATCH
 
 
 class StreamSender:
@@ -84,7 +95,9 @@ class StreamSender:
 
     def __init__(self, job: SenderContext, kinds: Sequence[Kind]) -> None:
         self._job = job
-        self._stages = _stages_of(job, kinds)
+        descriptions: dict[int, Description] = {}
+        self._stages = _stages_of(job, kinds, descriptions)
+        self._concurrency = Concurrency(job, [stage.index for stage in self._stages], descriptions)
         self._watermarked = {stage: BatchSize() for stage in self._stages if isinstance(stage, WatermarkedStage)}
         self._windows = [stage for stage in self._stages if isinstance(stage, WindowedStage)]
         self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
@@ -212,12 +225,14 @@ class StreamSender:
             self._record(finished, results, set_aside, errors, changes)
         if not is_retry:
             self._passed = min(postponed, default=sequences[-1] + 1)
+        concurrency = 0 if is_retry else self._concurrency.of_slowest_stage(changes)
         if postponed:
             unfinished = batch.select(where([sequence in postponed for sequence in sequences]))
             unfinished.errors = [None] * len(unfinished)
-            self._waiting, size.limit = unfinished + self._waiting, MIN_BATCH
+            self._waiting = unfinished + self._waiting
+            size.record_postponed(len(unfinished), concurrency)
         else:
-            size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
+            size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes, concurrency)
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -240,10 +255,12 @@ class StreamSender:
         postponed_count = len(set_aside) - len(failed)
         stage.archive(rows[: len(rows) - postponed_count], changes)
         self._record((), results, failed, {}, changes)
+        concurrency = self._concurrency.of_slowest_stage(changes)
         if postponed_count:
-            stage.has_closed_windows, size.limit = True, MIN_BATCH
+            stage.has_closed_windows = True
+            size.record_postponed(postponed_count, concurrency)
         else:
-            size.record(len(rows), time.monotonic() - started_at, changes.size_bytes)
+            size.record(len(rows), time.monotonic() - started_at, changes.size_bytes, concurrency)
 
     def _close_idle_windows(self) -> None:
         is_pending = False  # whether the `idle` of an earlier stage has yet to close its windows
@@ -267,10 +284,12 @@ class StreamSender:
         while stage.is_behind:
             started_at, changes = time.monotonic(), Changes(patience_s=size.patience_s)
             events = stage.release(size.limit, changes)
+            changes.seconds_by_stage[stage.index] = time.monotonic() - started_at
             if changes.writes:
                 step_count = max(changes.step_count, len(events))
                 self._record((), *self._pass_through({stage.index + 1: events}, changes), {}, changes)
-                size.record(step_count, time.monotonic() - started_at, changes.size_bytes)
+                concurrency = self._concurrency.of_slowest_stage(changes)
+                size.record(step_count, time.monotonic() - started_at, changes.size_bytes, concurrency)
 
     def _retry_steps(self) -> None:
         """Resume the failures that have no message, because they have come out of a timed stage."""
@@ -295,7 +314,9 @@ class StreamSender:
         events, set_aside = Events(), list[SetAside]()
         for stage in self._stages:
             if arriving := self._arrive(stage.index, events_by_stage, events, set_aside):
+                started_at = time.monotonic()
                 events = stage.process(arriving, changes)
+                changes.seconds_by_stage[stage.index] = time.monotonic() - started_at
                 set_aside += set_aside_in(arriving, stage.index)
                 changes.size_bytes += events.size_bytes
             else:
@@ -385,9 +406,9 @@ def _endings_of(
     return [errors.get(sequence, ending) for sequence, ending in endings.items()], ranks
 
 
-def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
-    """Split the route at its stateful stages. Raises BadRequest if the route contains a reduction, or if a stateful
-    stage is inside a branch of the route.
+def _stages_of(job: SenderContext, kinds: Sequence[Kind], descriptions: dict[int, Description]) -> list[Stage]:
+    """Split the route at its stateful stages, and add theirs to `descriptions`. Raises BadRequest if the route contains
+    a reduction, or if a stateful stage is inside a branch of the route.
     """
     route, stages, start = job.route, list[Stage](), 0
     reads_source = True
@@ -400,7 +421,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
             raise BadRequest(f"{route[index]} is a {kind.name}, so it cannot be inside a branch or start branches")
         if start < index:
             stages.append(StatelessStages(job, start, slice_route(route, start, index)))
-        description = _fetch_description(job, index)
+        description = descriptions[index] = _fetch_description(job, index)
         if description.timers is not None and job.is_incremental:
             raise stage_refusal(route[index], "TimedServer")
         if description.timers is not None:

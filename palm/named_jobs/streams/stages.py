@@ -86,6 +86,7 @@ class Changes:
     """The events and timers that have failed after waiting in a timed stage, with the index of that stage."""
     step_count: int = 0
     """The number of events and timers that the last timed stage has run."""
+    seconds_by_stage: dict[int, float] = field(default_factory=dict)
 
     def write(self, tx: Transaction) -> None:
         for write in self.writes:

@@ -76,6 +76,7 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
     stage = (_TimedStage if traits.timers else _WindowedStage if traits.window else _KeyedStage)(function, name, traits)
     # A timeout or a rate limit applies to a request. Clients of release 0.4.0 send several events in spite of that.
     stage.description.applies_singly = bool(options.timeout_ns or options.rate)
+    stage.description.has_rate = bool(options.rate)
     budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
 
     @wraps(function)

@@ -1,0 +1,61 @@
+"""Finds how many events a stream's slowest stage can process at once. A smaller batch would take just as long."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Sequence
+
+from palm.core.instance import Instance
+from palm.core.route import Stage
+from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.streams import partitions
+from palm.named_jobs.streams.stages import Changes
+from palm.wire.streams import Description
+
+SLOW_STAGE_S = 0.5
+"""A batch whose stages are all quicker than this grows anyway."""
+
+
+class Concurrency:
+    """The concurrency of a route's stages, summed over the instances that the client knows at the time.
+
+    `starts` has the index at which each stateful stage or series of stateless stages begins. `descriptions` has those
+    of the stateful stages, by their index.
+    """
+
+    def __init__(self, job: SenderContext, starts: Sequence[int], descriptions: dict[int, Description]) -> None:
+        self._job = job
+        self._stops = dict(zip(starts, [*starts[1:], len(job.route)], strict=True))
+        self._descriptions = descriptions
+
+    def of_slowest_stage(self, changes: Changes) -> int:
+        """Return the concurrency of the stage that took longest, or 0 if it was quick or has a rate limit."""
+        seconds = changes.seconds_by_stage
+        index = max(seconds, key=seconds.__getitem__, default=None)
+        if index is None or seconds[index] < SLOW_STAGE_S:
+            return 0
+        description = self._descriptions.get(index)
+        if description is not None and _may_have_rate(description):  # its round of requests cannot be cut short
+            return 0
+        instances = self._known_instances()
+        counts = [_concurrency_of(stage, instances) for stage in self._job.route[index : self._stops[index]]]
+        if description is not None:
+            return min(counts[0], partitions.MAX_PARTITIONS)
+        # Any function of the series may be the slow one. Too high a guess is harmless only if events can be postponed.
+        return min(counts) if changes.patience_s == inf else max(counts)
+
+    def _known_instances(self) -> list[Instance]:
+        core = self._job.client.core
+        engine = core.run_steps(core.connect)
+        links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
+        return [link.instance for link in links]
+
+
+def _may_have_rate(description: Description) -> bool:
+    return description.applies_singly if description.has_rate is None else description.has_rate
+
+
+def _concurrency_of(stage: Stage, instances: list[Instance]) -> int:
+    """A function without a limit counts as having that of a stateful stage."""
+    own = [instance for instance in instances if instance.server == stage.server and instance.has_flow_control]
+    return sum(instance.slots_for(stage.function) or partitions.MAX_PARTITIONS for instance in own)

@@ -1,0 +1,116 @@
+"""A stream keeps a function's concurrency busy when the service that it calls turns slow."""
+
+import asyncio
+import time
+from random import Random
+
+import pytest
+
+import palm
+from palm import KeyedServer, RegisteredServer, TimedServer
+from palm.named_jobs.streams.sender import MAX_BATCH_BYTES, BatchSize
+from palm.testing import simulate
+
+FAST_S, FAST_EVENTS = 0.01, 150
+
+
+class Service:
+    """Answers quickly at first, and then after `slow_s` times a random factor of up to `spread`."""
+
+    def __init__(self, slow_s: float, spread: float) -> None:
+        self.slow_calls: list[tuple[float, float]] = []
+        self._slow_s, self._spread, self._rng, self._count = slow_s, spread, Random(0), 0
+
+    async def call(self) -> None:
+        self._count += 1
+        if self._count <= FAST_EVENTS:
+            return await asyncio.sleep(FAST_S)
+        started_at = time.time()
+        await asyncio.sleep(self._slow_s * self._rng.uniform(1, self._spread))
+        self.slow_calls.append((started_at, time.time()))
+
+    @property
+    def slow_span_s(self) -> float:
+        return max(end for _, end in self.slow_calls) - min(start for start, _ in self.slow_calls)
+
+
+class Quick(KeyedServer):
+    def key(self, event: int) -> int:
+        return event
+
+    def update(self, state: None, event: int) -> tuple[None, int]:
+        return None, event
+
+
+def server_of(kind: str, service: Service, **options) -> type:
+    class Stateless(RegisteredServer):
+        @palm.function(**options)
+        async def update(self, event: int) -> int:
+            await service.call()
+            return event
+
+    class Keyed(KeyedServer):
+        key = Quick.key
+
+        @palm.function(**options)
+        async def update(self, state: None, event: int) -> tuple[None, int]:
+            await service.call()
+            return None, event
+
+    class Timed(TimedServer):
+        key, update = Quick.key, Keyed.update
+
+        def time(self, event: int) -> float:
+            return event
+
+        def due(self, state: None) -> None:
+            return None
+
+    return {"stateless": Stateless, "keyed": Keyed, "timed": Timed}[kind]
+
+
+@pytest.mark.parametrize(
+    ("kind", "slow_s", "spread", "instances", "options"),
+    [
+        ("keyed", 1.2, 1, 1, {"concurrency": 100}),
+        ("keyed", 0.95, 1, 2, {"concurrency": 50, "timeout": 60}),
+        ("keyed", 3, 3, 1, {}),
+        ("timed", 3, 1, 1, {"concurrency": 100}),
+        ("stateless", 1.2, 1, 1, {"concurrency": 100}),
+        ("stateless", 3, 3, 1, {}),
+    ],
+)
+def test_slow_calls_run_as_many_at_once_as_the_function_allows(kind, slow_s, spread, instances, options) -> None:
+    """400 slow events are four rounds of 100 calls, after a few in which the job adapts. Batches of 16 need 25."""
+    service = Service(slow_s, spread)
+    with simulate(server_of(kind, service, **options), name="slow", instances=instances) as sim:
+        sim.serve(Quick, name="quick")
+        run = sim.client().run("job", range(FAST_EVENTS + 400), ["quick.update", "slow.update"])
+        assert run.ledger.delivered == len(service.slow_calls) + FAST_EVENTS == FAST_EVENTS + 400
+    assert service.slow_span_s < 9 * slow_s * spread
+
+
+def test_function_with_a_rate_limit_keeps_committing() -> None:
+    """Its concurrency is unlimited, but a batch of that size would take most of a minute."""
+    with simulate(server_of("keyed", Service(FAST_S, 1), rate="5/s"), name="slow") as sim:
+        client = sim.async_client()
+
+        async def start() -> asyncio.Task:
+            return asyncio.create_task(client.run("job", range(140), "slow.update"))
+
+        task, jobs, counts = sim.complete(start()), sim.client().named_jobs, []
+        for _ in range(3):
+            sim.run(16)
+            counts.append(jobs.info("job").ledger.delivered)
+        assert counts == sorted(set(counts))
+        sim.run(40)
+        assert task.result().ledger.delivered == 140
+
+
+def test_batch_falls_below_the_concurrency_only_to_save_memory() -> None:
+    size = BatchSize()
+    size.record(16, 0.01, 1600)
+    size.record(256, 60, 25_600, concurrency=200)
+    assert size.limit == 200
+    size.record(200, 60, 4 * MAX_BATCH_BYTES, concurrency=200)
+    assert size.limit == 50
