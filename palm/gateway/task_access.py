@@ -5,8 +5,8 @@ A server checks calls itself. It cannot check a task, because it dispatches task
 ### Gateway tasks and `callers`
 
 In a secure cluster, a server cannot apply `callers=` to a task, because it starts the task itself. The gateway applies
-it instead, using the options that the server published when it was last running. After a restart, the gateway does not
-know them until the server runs again.
+it instead, using the options that the server published when it was last running. A gateway that starts while the server
+is down does not know them.
 
 | Request | If `callers=` excludes the gateway | If the options are unknown |
 | --- | --- | --- |

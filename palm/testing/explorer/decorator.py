@@ -118,8 +118,8 @@ def explore(
     directly or through a function that it calls, is shared by all instances and the test. If you call the test without
     pytest, put the name of the run to replay in the variable `PALM_REPLAY`.
 
-    `@given` can go above or below `@explore`, but `st.data()` is not supported. It generates 20 examples unless you set
-    `max_examples`. Each case of `parametrize` gets its own budget. `pytest --cov` works without further settings.
+    `@given` can go above or below `@explore`, but `st.data()` is not supported. Each case of `parametrize` gets its
+    own budget. `pytest --cov` works without further settings.
     """
     for fault in [faults] if isinstance(faults, str) else faults:
         if fault not in FAULTS:
