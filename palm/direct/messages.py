@@ -19,7 +19,7 @@ from msgspec import Struct
 from palm.connectors.files.csv_cells import Spellings
 from palm.connectors.files.csv_rows import FileDecisions, Survey
 from palm.connectors.files.read_options import Format, ReadOptions
-from palm.direct.splits import Slice, Split, WrittenFile, WrittenTable
+from palm.direct.splits import InputSplit, Slice, WrittenFile, WrittenTable
 from palm.errors import BadRequest
 
 _CLASSES: tuple[Any, ...] = (bool, int, float, str, bytes, dict, list, Decimal, UUID, date, datetime, time, timedelta)
@@ -99,7 +99,7 @@ class SplitRequest(Struct, frozen=True, kw_only=True):
         allows_new_chunks: Whether no worker of release 0.7.0 will get the rest. See `palm.direct.chunk_marks`.
     """
 
-    split: Split
+    split: InputSplit
     prefix: str
     functions: list[str]
     url: str
@@ -166,7 +166,7 @@ class Answer(Struct, kw_only=True):
     failures: list[FailedRow] = []
     files: list[WrittenFile] = []
     tables: list[WrittenTable] = []
-    rest: list[Split] = []
+    rest: list[InputSplit] = []
     types: bytes = b"[null,null]"
     ran_s: float = 0
     bundled_rows: int = 0

@@ -58,7 +58,7 @@ class FileRange(Struct, frozen=True):
         return not self.start.line and self.stop_line is None
 
 
-class Split(Struct, frozen=True):
+class InputSplit(Struct, frozen=True):
     """One message of a direct job: ranges of the input, or the partitions of a map-reduce that are to be merged.
 
     Attributes:

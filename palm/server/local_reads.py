@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from palm.core.route import RouteText
-from palm.core.store_data.protocol import FUNCTION, Op, Reply, Request
+from palm.core.store_data.protocol import FUNCTION, Op, Reply, StoreRequest
 from palm.messaging.options import CallSpec
 from palm.messaging.steps import Steps, Wake
 from palm.messaging.stopwatch import POLL_INTERVAL_S
@@ -34,7 +34,7 @@ class LocalReads:
         return (yield from self._call(wake, route, payload, spec, max_unbatched))
 
 
-def _read(store: LocalStore, request: Request, wake: Wake) -> Steps[Reply | None]:
+def _read(store: LocalStore, request: StoreRequest, wake: Wake) -> Steps[Reply | None]:
     replies: list[Reply | None] = []
 
     def read() -> None:

@@ -8,7 +8,7 @@ from hashlib import blake2b
 from palm.core.delivery.parts import path_of
 from palm.core.kinds import kind_of
 from palm.core.store.key_value import MAX_CALLERS
-from palm.core.store_data.protocol import WRITES, Op, Origin, Request
+from palm.core.store_data.protocol import WRITES, Op, Origin, StoreRequest
 from palm.messaging.steps import Steps, Wake
 from palm.messaging.store.handles import StoreOperations
 from palm.runtime.user_code.envelope import CURRENT, Work
@@ -31,7 +31,9 @@ class Origins:
         that the store tracks. Threads share the cache, so it needs the atomic `popitem` and cannot use `put_bounded`.
         """
 
-    def attach(self, server: object, operations: StoreOperations, wake: Wake, request: Request) -> Steps[Request]:
+    def attach(
+        self, server: object, operations: StoreOperations, wake: Wake, request: StoreRequest
+    ) -> Steps[StoreRequest]:
         """Return `request`, adding the identity of the message being processed if the store needs that identity.
 
         The store needs the identity to reject a stale write (fencing) or to deduplicate an increment.

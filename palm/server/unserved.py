@@ -16,7 +16,7 @@ from typing import Any, cast
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.core.store.key_value import StoreContent
-from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position
 from palm.messaging.async_signal import AsyncSignal, arun_steps
 from palm.messaging.core import ClientCore
@@ -81,7 +81,7 @@ class _MemoryCore:
             yield RETRY_INTERVAL_S
         return write_reply(reply)
 
-    def _write(self, request: Request) -> Reply:
+    def _write(self, request: StoreRequest) -> Reply:
         if reason := self._replica.rejection_reason(request):
             return Reply(Code.REFUSED, reason)
         version = self._replica.version + 1

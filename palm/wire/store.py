@@ -13,7 +13,7 @@ from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.append_buffer import AppendBuffer, append_buffer_bytes, block_count
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, StoreRequest, Ttl, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
     DroppedRange,
@@ -56,11 +56,11 @@ _UNPARSABLE = "cannot parse a store message"
 # -- client requests and replies --------------------------------------------------------------------------------------
 
 
-def write_request(request: Request) -> bytes:
+def write_request(request: StoreRequest) -> bytes:
     return _request(request).SerializeToString()
 
 
-def read_request(payload: bytes) -> Request:
+def read_request(payload: bytes) -> StoreRequest:
     return _read_request(parse(pb.StoreRequest, payload, _UNPARSABLE))
 
 
@@ -72,7 +72,7 @@ def read_reply(payload: bytes) -> Reply:
     return _read_reply(parse(pb.StoreReply, payload, _UNPARSABLE))
 
 
-def _request(request: Request) -> pb.StoreRequest:
+def _request(request: StoreRequest) -> pb.StoreRequest:
     return pb.StoreRequest(
         op="WATCH" if request.is_extended else request.op.name,
         extended_op=request.op.name if request.is_extended else None,
@@ -88,12 +88,12 @@ def _request(request: Request) -> pb.StoreRequest:
     )
 
 
-def _read_request(message: pb.StoreRequest) -> Request:
+def _read_request(message: pb.StoreRequest) -> StoreRequest:
     try:
         op = Op(message.extended_op or message.op)
     except ValueError as error:
         raise BadFrame(f"this release does not know store operation {message.extended_op or message.op}") from error
-    return Request(
+    return StoreRequest(
         op,
         message.key,
         message.value,

@@ -10,7 +10,7 @@ from palm.core.store.key_value import StoreContent
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Replica, State
 from palm.core.store.requests import PendingRequest
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from tests.core.nodes import BEGIN, instance_of, peer_of
 from tests.core.store_world import SERVER
@@ -34,7 +34,7 @@ class PrimaryHarness:
     def __init__(self, *others: Instance, disk: str = "", writes: int = 2, listed: bool = True) -> None:
         self.replica = Replica(disk or OWN.peer, StoreContent.empty(EPOCH), durable=bool(disk))
         for version in range(1, 1 + writes):
-            entry = LogEntry(Position(EPOCH, version), Request(Op.SET, "a", b""), CALLER, version)
+            entry = LogEntry(Position(EPOCH, version), StoreRequest(Op.SET, "a", b""), CALLER, version)
             self.replica.apply(entry)
         for persist in self.replica.start_write():
             self.replica.on_written(persist.write_id, "")
@@ -77,7 +77,7 @@ class PrimaryHarness:
         self.primary.on_replica_set_written(TERM, record, 10)
         self.advance()
 
-    def send_request(self, request: Request = Request(Op.SET, "a", b"")) -> None:
+    def send_request(self, request: StoreRequest = StoreRequest(Op.SET, "a", b"")) -> None:
         self.sequence += 1
         header = Header(CALLER, parse_route(f"{SERVER}._store"), 0)
         self.primary.on_request(PendingRequest(header, self.sequence, 0, request, self.now))

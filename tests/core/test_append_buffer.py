@@ -11,7 +11,7 @@ from palm.core.store.replica import Append
 from palm.core.store.snapshot import SnapshotDifference
 from palm.core.store_data.append_buffer import BLOCK_BYTES, AppendBuffer
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import KeyRow, LogEntry, Position
 from palm.wire.store import disk_changes, write_command
 from tests.core.nodes import peer_of
@@ -23,7 +23,7 @@ JOB = JobId(peer_of("client"), 5, 1)
 def append(store: StoreContent, value: bytes, key: str = "book") -> tuple[LogEntry, int]:
     """Append, and return the log entry and the number of bytes written to disk."""
     version = store.version + 1
-    entry = LogEntry(Position(9, version), Request(Op.APPEND, key, value), JOB, version, version)
+    entry = LogEntry(Position(9, version), StoreRequest(Op.APPEND, key, value), JOB, version, version)
     _, rows, _ = store.apply(entry)
     return entry, sum(len(key) + len(value or b"") for key, value in disk_changes(rows))
 
@@ -72,7 +72,7 @@ def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
         append(store, bytes(BLOCK_BYTES), key)
         append(store, bytes(4_000_000), key)
         version = store.version + 1
-        store.apply(LogEntry(Position(9, version), Request(Op.SET, key, b""), JOB, version, version))
+        store.apply(LogEntry(Position(9, version), StoreRequest(Op.SET, key, b""), JOB, version, version))
     persisted = {id(change.value): len(change.value) for past in store.change_log._entries for change in past.changes}
     assert 0 < sum(persisted.values()) <= MAX_HISTORY_BYTES
 
@@ -83,7 +83,7 @@ def test_long_value_counts_against_the_history_once_it_is_deleted(last: Op) -> N
     store, weights = StoreContent.empty(9), list[int]()
     for op, value in ((Op.SET, b""), (Op.APPEND, bytes(BLOCK_BYTES + 1)), (Op.APPEND, bytes(5)), (last, b"")):
         version, before = store.version + 1, store.change_log._bytes
-        store.apply(LogEntry(Position(9, version), Request(op, "book", value), JOB, version, version))
+        store.apply(LogEntry(Position(9, version), StoreRequest(op, "book", value), JOB, version, version))
         weights.append(store.change_log._bytes - before - ROW_BYTES)
     assert weights == [0, BLOCK_BYTES + 1, 5, BLOCK_BYTES + 6]
 

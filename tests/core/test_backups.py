@@ -8,7 +8,7 @@ from palm.core.message import JobId
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS, Backups
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import MAX_APPEND_BYTES, Append, Replica, SnapshotChunk, State, TermRequest, batch_of
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.nodes import BEGIN, instance_of
 from tests.core.store_world import rows_of
@@ -87,7 +87,9 @@ def test_replica_that_is_far_behind_gets_a_snapshot_in_chunks(monkeypatch: pytes
     others.connect_to([PEER], {PEER: SHELF}, BEGIN)
     sent = []
     for version in range(1, 9):
-        replica.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
+        replica.apply(
+            LogEntry(Position(5, version), StoreRequest(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version)
+        )
         others.queue_commands(BEGIN, download=(None, 0), has_data=True)
         [[_, number, command]], others.commands = others.commands, []
         if not isinstance(command, TermRequest):
@@ -105,7 +107,7 @@ def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
     """A larger entry is sent alone."""
 
     def together(count: int, size: int) -> int:
-        request = Request(Op.SET, "a", bytes(size))
+        request = StoreRequest(Op.SET, "a", bytes(size))
         return len(batch_of(LogEntry(Position(5, version), request, JobId(PEER, 1, 1), 0) for version in range(count)))
 
     sizes = (
@@ -121,14 +123,18 @@ def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
 
 def test_replica_applies_each_entry_and_chunk_once_and_in_order() -> None:
     """Duplicates and early arrivals are ignored."""
-    entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
+    entries = [
+        LogEntry(Position(5, v), StoreRequest(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)
+    ]
     replica, source = (Replica(name, StoreContent.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
         replica.apply_command(Append(5, Position(5, first), tuple(entries[first:last])))
         item = replica.store.items.get("a")
         assert item is not None and bytes(item.value) == there
     for number in range(3):
-        source.apply(LogEntry(Position(5, number + 1), Request(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number))
+        source.apply(
+            LogEntry(Position(5, number + 1), StoreRequest(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number)
+        )
     rows = tuple(rows_of(source.store))
     for number, keys in ((1, 1), (0, 1), (2, 1), (1, 1), (1, 1), (2, 3)):
         replica.apply_command(
@@ -143,7 +149,7 @@ def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
     others = Backups(replica, 5, cluster="palm", server="shelf", last_number=0)
     others.connect_to([PEER], {PEER: SHELF}, BEGIN)
     others.queue_commands(BEGIN, download=(None, 0), has_data=True)
-    replica.apply(LogEntry(Position(5, 1), Request(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
+    replica.apply(LogEntry(Position(5, 1), StoreRequest(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
     same = State(5, "theirs", True, Position(5, 1), 5)
     assert [others.version_of(one) for one in (same, same._replace(epoch=4), same._replace(term=4), None)] == [
         1,
@@ -165,14 +171,16 @@ def test_refetching_a_replica_takes_a_new_snapshot(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 2)
     source = Replica("mine", StoreContent.empty(5), durable=False)
     for version in range(1, 4):
-        source.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
+        source.apply(
+            LogEntry(Position(5, version), StoreRequest(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version)
+        )
         fetched, number, last = Replica("theirs", StoreContent(), durable=False), 0, False
         while not last and (version == 3 or not number):
             chunk = source.chunk(5, number)
             fetched.apply_command(chunk)
             number, last = number + 1, chunk.last
     assert last and number > 1 and fetched.store.position == Position(5, 3) and len(fetched.store) == 3
-    fetched.apply(LogEntry(Position(5, 4), Request(Op.DELETE, "k1"), JobId(PEER, 1, 1), 4))
+    fetched.apply(LogEntry(Position(5, 4), StoreRequest(Op.DELETE, "k1"), JobId(PEER, 1, 1), 4))
     assert len(list(fetched.store.entries_since(Position(5, 3)) or ())) == 1, (
         "replicas at the same position need no snapshot"
     )

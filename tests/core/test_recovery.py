@@ -10,7 +10,7 @@ from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS
 from palm.core.store.key_value import StoreContent
 from palm.core.store.recovery import RESET_GRACE_NS
 from palm.core.store.replica import Fetch, SnapshotChunk, State
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position, StoreRecord
 from tests.core.store_primary import CALLER, EPOCH, FAR, LAST, NEAR, OWN, TERM, PrimaryHarness, member, record_of
 from tests.core.store_world import rows_of
@@ -20,7 +20,7 @@ def chunks() -> list[SnapshotChunk]:
     """Return the snapshot chunks of another instance's more advanced replica."""
     store = StoreContent.empty(EPOCH)
     for version in range(1, 5):
-        store.apply(LogEntry(Position(EPOCH, version), Request(Op.SET, f"k{version}", b"x"), CALLER, version))
+        store.apply(LogEntry(Position(EPOCH, version), StoreRequest(Op.SET, f"k{version}", b"x"), CALLER, version))
     rows = tuple(rows_of(store))
     return [
         SnapshotChunk(TERM, 0, False, rows[:2]),

@@ -12,7 +12,7 @@ from palm.core.store.key_value import MAX_STORE_BYTES, StoreContent
 from palm.core.store.replica import BLOCKS_FREED_PER_EVENT, Replica, SnapshotChunk
 from palm.core.store.snapshot import CHUNK_ROWS, Snapshot, SnapshotDifference
 from palm.core.store_data.items import BLOCK_BYTES, StoreItem
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import CallerRow, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
 from tests.core.store_world import rows_of
 from tests.core.test_store import CALLERS, written
@@ -75,7 +75,7 @@ def test_no_step_takes_time_proportional_to_the_keys() -> None:
     """This covers dropping all keys, undoing that, and starting a snapshot."""
     keys = 20_000
     store = large(keys)
-    drop = LogEntry(Position(7, keys + 1), Request(Op.DROP, "k/"), CALLERS[0], 0)
+    drop = LogEntry(Position(7, keys + 1), StoreRequest(Op.DROP, "k/"), CALLERS[0], 0)
     dropped: list[Row] = []
     steps = (lambda: dropped.extend(store.apply(drop)[2]), lambda: store.undo(dropped), lambda: Snapshot(store))
     tracemalloc.start()
@@ -115,7 +115,7 @@ def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> Non
             del rows
         del store
         if "dropped" in end:
-            replica.apply(LogEntry(Position(7, 1), Request(Op.DROP, ""), CALLERS[0], 0))
+            replica.apply(LogEntry(Position(7, 1), StoreRequest(Op.DROP, ""), CALLERS[0], 0))
             if replica.durable:
                 replica.on_written(replica.start_write()[0].write_id, "")
         elif end == "replaced":
@@ -134,10 +134,10 @@ def test_key_can_be_overwritten_at_the_size_limit(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("palm.core.store.key_value.MAX_STORE_BYTES", store.bytes)
     [key, _], _ = store.page("", "")
     assert store.bytes < MAX_STORE_BYTES
-    assert store.rejection_reason(Request(Op.SET, key, bytes(100))) == ""
-    assert "exceed" in store.rejection_reason(Request(Op.SET, key, bytes(101)))
-    assert "exceed" in store.rejection_reason(Request(Op.APPEND, key, b"x"))
-    assert "exceed" in store.rejection_reason(Request(Op.SET, "n", b""))
-    assert "exceed" in store.rejection_reason(Request(Op.SET, key, b"", generate_key=True)), (
+    assert store.rejection_reason(StoreRequest(Op.SET, key, bytes(100))) == ""
+    assert "exceed" in store.rejection_reason(StoreRequest(Op.SET, key, bytes(101)))
+    assert "exceed" in store.rejection_reason(StoreRequest(Op.APPEND, key, b"x"))
+    assert "exceed" in store.rejection_reason(StoreRequest(Op.SET, "n", b""))
+    assert "exceed" in store.rejection_reason(StoreRequest(Op.SET, key, b"", generate_key=True)), (
         "the generated key starts with that prefix"
     )

@@ -33,7 +33,7 @@ from palm.core.store.primary import Primary
 from palm.core.store.replica import Answer, Fetch, Replica, State, TermRequest
 from palm.core.store.requests import PendingRequest, Requests
 from palm.core.store_data.items import StoreItem, StoreItems
-from palm.core.store_data.protocol import Code, Op, Reply, Request, WriteResult, denial_reason
+from palm.core.store_data.protocol import Code, Op, Reply, StoreRequest, WriteResult, denial_reason
 from palm.core.store_data.rows import KeyRow, LogEntry, Position, PositionRow, StoreMember, StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
@@ -73,7 +73,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.disk = dict(words.disk_changes(rows_of(self.store)))
         self.copy, self.copied = self.store.items.copy(), dict[str, bytes]()
 
-    def write(self, caller: int, request: Request) -> Reply:
+    def write(self, caller: int, request: StoreRequest) -> Reply:
         sequence = self.sequences[caller]
         self.sequences[caller] += 1
         entry = LogEntry(Position(9, self.store.version + 1), request, CALLERS[caller], sequence, max(0, sequence - 3))
@@ -90,29 +90,29 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(caller=st.integers(0, 1), key=KEYS, value=VALUES)
     def set(self, caller: int, key: str, value: bytes) -> None:
-        assert self.write(caller, Request(Op.SET, key, value)).key == key
+        assert self.write(caller, StoreRequest(Op.SET, key, value)).key == key
         self.model[key] = value
 
     @rule(caller=st.integers(0, 1), prefix=st.sampled_from(["", "s/"]), value=VALUES)
     def set_without_a_key(self, caller: int, prefix: str, value: bytes) -> None:
-        key = self.write(caller, Request(Op.SET, prefix, value, generate_key=True)).key
+        key = self.write(caller, StoreRequest(Op.SET, prefix, value, generate_key=True)).key
         assert key not in self.model and key.startswith(prefix)
         self.model[key] = value
 
     @rule(caller=st.integers(0, 1), key=KEYS, value=VALUES)
     def append(self, caller: int, key: str, value: bytes) -> None:
         self.model[key] = self.model.get(key, b"") + value
-        assert self.write(caller, Request(Op.APPEND, key, value)).size == len(self.model[key])
+        assert self.write(caller, StoreRequest(Op.APPEND, key, value)).size == len(self.model[key])
 
     @rule(caller=st.integers(0, 1), key=KEYS)
     def delete(self, caller: int, key: str) -> None:
-        reply = self.write(caller, Request(Op.DELETE, key))
+        reply = self.write(caller, StoreRequest(Op.DELETE, key))
         assert (reply.code == Code.OK) == (self.model.pop(key, None) is not None)
 
     @rule(caller=st.integers(0, 1), prefix=st.sampled_from(["s/", "t/", ""]))
     def drop(self, caller: int, prefix: str) -> None:
         gone = [key for key in self.model if key.startswith(prefix)]
-        assert self.write(caller, Request(Op.DROP, prefix)).size == len(gone)
+        assert self.write(caller, StoreRequest(Op.DROP, prefix)).size == len(gone)
         for key in gone:
             del self.model[key]
 
@@ -146,20 +146,20 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(prefix=st.sampled_from(["", "s/", "x"]))
     def list(self, prefix: str) -> None:
-        assert self.store.read(Request(Op.LIST, prefix)).keys == tuple(
+        assert self.store.read(StoreRequest(Op.LIST, prefix)).keys == tuple(
             sorted(key for key in self.model if key.startswith(prefix))
         )
 
     @rule(key=KEYS)
     def get(self, key: str) -> None:
-        reply = self.store.read(Request(Op.GET, key))
+        reply = self.store.read(StoreRequest(Op.GET, key))
         assert (reply.code == Code.OK, reply.value) == (key in self.model, self.model.get(key, b""))
 
     @rule(back=st.integers(0, 8), prefix=st.sampled_from(["", "s/"]))
     def watch(self, back: int, prefix: str) -> None:
         """Check that applying a watch's changes to the earlier contents gives the current contents."""
         after = max(0, self.store.version - back)
-        reply = self.store.read(Request(Op.WATCH, prefix, after=after, epoch=9))
+        reply = self.store.read(StoreRequest(Op.WATCH, prefix, after=after, epoch=9))
         if reply.code == Code.OK:
             assert [change.version for change in reply.changes] == sorted({one.version for one in reply.changes})
             last = {change.key: change for change in reply.changes}
@@ -189,7 +189,9 @@ TestStoreAgainstADictionary.pytestmark = [
 def written(count: int) -> StoreContent:
     store = StoreContent.empty(9)
     for version in range(1, 1 + count):
-        store.apply(LogEntry(position(version), Request(Op.SET, f"k{version}", b"v"), CALLERS[0], version, version - 1))
+        store.apply(
+            LogEntry(position(version), StoreRequest(Op.SET, f"k{version}", b"v"), CALLERS[0], version, version - 1)
+        )
     return store
 
 
@@ -197,48 +199,50 @@ def test_answer_identifies_the_store_and_its_version(monkeypatch: pytest.MonkeyP
     """It also says whether more keys match, and tells a missing key from an empty value."""
     monkeypatch.setattr(rules, "PAGE_KEYS", 2)
     store = written(3)
-    store.apply(LogEntry(position(4), Request(Op.SET, "empty", b""), CALLERS[0], 4))
+    store.apply(LogEntry(position(4), StoreRequest(Op.SET, "empty", b""), CALLERS[0], 4))
     change = WriteResult(3, "set", "k3", b"v")
     for request, reply in (
-        (Request(Op.GET, "k2"), Reply(key="k2", value=b"v", version=2)),
-        (Request(Op.GET, "empty"), Reply(key="empty", version=4)),
-        (Request(Op.GET, "none"), Reply(Code.MISSING, key="none")),
-        (Request(Op.LIST, ""), Reply(keys=("empty", "k1"), version=4, more=True)),
-        (Request(Op.LIST, "", start="k1"), Reply(keys=("k2", "k3"), version=4)),
-        (Request(Op.LIST, "e"), Reply(keys=("empty",), version=4)),
-        (Request(Op.WATCH, ""), Reply(version=4)),
-        (Request(Op.WATCH, "k", epoch=9, after=2), Reply(changes=(change,), version=4)),
+        (StoreRequest(Op.GET, "k2"), Reply(key="k2", value=b"v", version=2)),
+        (StoreRequest(Op.GET, "empty"), Reply(key="empty", version=4)),
+        (StoreRequest(Op.GET, "none"), Reply(Code.MISSING, key="none")),
+        (StoreRequest(Op.LIST, ""), Reply(keys=("empty", "k1"), version=4, more=True)),
+        (StoreRequest(Op.LIST, "", start="k1"), Reply(keys=("k2", "k3"), version=4)),
+        (StoreRequest(Op.LIST, "e"), Reply(keys=("empty",), version=4)),
+        (StoreRequest(Op.WATCH, ""), Reply(version=4)),
+        (StoreRequest(Op.WATCH, "k", epoch=9, after=2), Reply(changes=(change,), version=4)),
     ):
         assert store.read(request) == reply._replace(epoch=9)
 
 
 def test_limit_errors_name_the_limit_and_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     """There are limits for keys, values, appends and the whole store."""
-    assert "513 bytes exceeds 512" in denial_reason(Request(Op.GET, "x" * 513))
-    assert not denial_reason(Request(Op.GET, "x" * 512))
-    assert "is empty" in denial_reason(Request(Op.GET, ""))
-    assert "unprintable characters" in denial_reason(Request(Op.SET, "a\nb", b""))
+    assert "513 bytes exceeds 512" in denial_reason(StoreRequest(Op.GET, "x" * 513))
+    assert not denial_reason(StoreRequest(Op.GET, "x" * 512))
+    assert "is empty" in denial_reason(StoreRequest(Op.GET, ""))
+    assert "unprintable characters" in denial_reason(StoreRequest(Op.SET, "a\nb", b""))
     big = bytes(rules.MAX_VALUE_BYTES + 1)
-    assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(Request(Op.SET, "a", big))
-    assert denial_reason(Request(Op.SET, "a", big[1:])) == ""
+    assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(StoreRequest(Op.SET, "a", big))
+    assert denial_reason(StoreRequest(Op.SET, "a", big[1:])) == ""
     store = StoreContent.empty(9)
-    store.apply(LogEntry(position(1), Request(Op.SET, "a", big[2:]), CALLERS[0], 0))
-    assert store.rejection_reason(last := Request(Op.APPEND, "a", b"x")) == ""
+    store.apply(LogEntry(position(1), StoreRequest(Op.SET, "a", big[2:]), CALLERS[0], 0))
+    assert store.rejection_reason(last := StoreRequest(Op.APPEND, "a", b"x")) == ""
     store.apply(LogEntry(position(2), last, CALLERS[0], 1))
-    assert "append to another key" in store.rejection_reason(Request(Op.APPEND, "a", b"x"))
+    assert "append to another key" in store.rejection_reason(StoreRequest(Op.APPEND, "a", b"x"))
     monkeypatch.setattr(rules, "MAX_STORE_BYTES", store.bytes)
-    assert "drop sessions" in store.rejection_reason(Request(Op.SET, "b", b"x"))
+    assert "drop sessions" in store.rejection_reason(StoreRequest(Op.SET, "b", b"x"))
     assert (
-        store.rejection_reason(Request(Op.DELETE, "a")) == store.rejection_reason(Request(Op.SET, "a", big[1:])) == ""
+        store.rejection_reason(StoreRequest(Op.DELETE, "a"))
+        == store.rejection_reason(StoreRequest(Op.SET, "a", big[1:]))
+        == ""
     )
 
 
 def test_watch_that_is_too_far_behind_is_told_of_the_gap() -> None:
     """So is a watch from before the store restarted empty."""
     store = StoreContent.from_rows(list(rows_of(written(5))))
-    assert store.read(Request(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
+    assert store.read(StoreRequest(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
     for epoch, after, why in ((9, 1, "changes before version 6 are no longer"), (8, 0, "the store restarted empty")):
-        gap = store.read(Request(Op.WATCH, "", after=after, epoch=epoch))
+        gap = store.read(StoreRequest(Op.WATCH, "", after=after, epoch=epoch))
         assert (gap.code, gap.epoch) == (Code.GAP, 9) and why in gap.text
 
 
@@ -250,7 +254,7 @@ def test_least_recent_writer_is_forgotten_first(monkeypatch: pytest.MonkeyPatch)
     for version, number in enumerate((0, 1, 2, 0, 3, 4), start=1):
         if version == 6:
             store = StoreContent.from_rows(sorted(rows_of(store), key=repr))
-        store.apply(LogEntry(position(version), Request(Op.SET, "a", b""), jobs[number], version))
+        store.apply(LogEntry(position(version), StoreRequest(Op.SET, "a", b""), jobs[number], version))
     assert [job.number for job in store._replies] == [job.number for job in store._callers] == [0, 3, 4]
 
 
@@ -260,7 +264,7 @@ def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
         [PositionRow(9, position(0)), *(KeyRow(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))]
     )
     whole, size = sorted(map(repr, rows_of(store))), store.bytes
-    drop = LogEntry(position(1), Request(Op.DROP, "01"), CALLERS[0], 0)
+    drop = LogEntry(position(1), StoreRequest(Op.DROP, "01"), CALLERS[0], 0)
     reply, rows, before = store.apply(drop)
     assert reply.size == 1_000 and len(store) == 2_000 and store.page("0", "00999")[0][0] == "02000"
     assert len(rows) == 4
@@ -272,18 +276,18 @@ def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
 def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
     """The refused write and all later ones are rolled back."""
     replica = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True)
-    replica.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
+    replica.apply(LogEntry(position(1), StoreRequest(Op.SET, "a", b"1"), CALLERS[0], 0))
     [first] = replica.start_write()
     assert replica.on_written(first.write_id, "") and replica.persisted == position(1) and replica.is_persisted
-    replica.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
+    replica.apply(LogEntry(position(2), StoreRequest(Op.SET, "a", b"2"), CALLERS[0], 1))
     [second] = replica.start_write()
-    replica.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
+    replica.apply(LogEntry(position(3), StoreRequest(Op.DELETE, "a"), CALLERS[0], 2))
     assert replica.start_write() == []
     assert not replica.on_written(second.write_id, "disk full")
     item = replica.store.items.get("a")
     assert item is not None and item.value == b"1" and replica.store.position == replica.persisted == position(1)
     assert replica.state(9).error == "disk full"
-    watched = replica.store.read(Request(Op.WATCH, epoch=9))
+    watched = replica.store.read(StoreRequest(Op.WATCH, epoch=9))
     assert [change.value for change in watched.changes] == [b"1"]
 
 
@@ -294,7 +298,7 @@ def test_disk_contents_match_the_replica() -> None:
         if change == 1:
             replica.replace(written(4))
         else:
-            entry = Request(Op.SET, f"own{change}", b"x")
+            entry = StoreRequest(Op.SET, f"own{change}", b"x")
             replica.apply(LogEntry(position(replica.store.version + 1), entry, CALLERS[0], change))
         [persist] = replica.start_write()
         disk.write(persist)
@@ -319,7 +323,7 @@ def test_write_over_a_limit_stays_refused(monkeypatch: pytest.MonkeyPatch) -> No
     store = written(1)
     requests = Requests(Replica("copy-of-a-test-00", store, durable=False), SERVER, 9)
     pending = PendingRequest(
-        Header(CALLERS[1], parse_route(f"{SERVER}._store"), 0), 0, 0, Request(Op.SET, "a", b"x"), 0
+        Header(CALLERS[1], parse_route(f"{SERVER}._store"), 0), 0, 0, StoreRequest(Op.SET, "a", b"x"), 0
     )
     for most in (store.bytes, rules.MAX_STORE_BYTES):
         monkeypatch.setattr(rules, "MAX_STORE_BYTES", most)
@@ -503,7 +507,7 @@ def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> No
         world.replies, began = [], world.now
         assert world.lead is not None and (primary := world.processes[world.lead.holder].node.primary) is not None
         header = Header(CALLERS[0], parse_route(f"{SERVER}._store"), 0)
-        primary.on_request(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
+        primary.on_request(PendingRequest(header, sequence, 0, StoreRequest(Op.SET, "a", b"x"), world.now))
         while not world.replies:
             world.deliver_all()
             world.pass_time(NS // 10)

@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.message import JobId
 from palm.core.store.key_value import StoreContent
-from palm.core.store_data.protocol import Op, Origin, Request
+from palm.core.store_data.protocol import Op, Origin, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position
 from palm.wire.store import DiskReader, disk_changes, read_request, write_request
 from tests.core.nodes import peer_of
@@ -27,7 +27,7 @@ class Sinks:
         records = sorted((key, value) for key, value in disk_changes(rows_of(self.store)) if value is not None)
         self.store = StoreContent.from_rows(DiskReader().rows(records))
         origin = Origin(peer_of(job), sequence, watermark, self.read(name))
-        request = read_request(write_request(Request(Op.SET, "total", b"", origin=origin)))
+        request = read_request(write_request(StoreRequest(Op.SET, "total", b"", origin=origin)))
         if self.store.stale_reason(request, peer_of(name)):
             return False
         version = self.store.version + 1

@@ -25,7 +25,7 @@ from palm.core.event import InstanceDown, ReplicaSetWritten
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.store import primary as primary
-from palm.core.store_data.protocol import Code, Op, Reply, Request
+from palm.core.store_data.protocol import Code, Op, Reply, StoreRequest
 from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
@@ -61,7 +61,7 @@ class Caller:
 
     peer: Peer
     sequence: int = 0
-    request: Request | None = None
+    request: StoreRequest | None = None
     min_length: int = 0
     """The known length of the value when the request started."""
     term: int = 0
@@ -96,7 +96,7 @@ class Stores(RuleBasedStateMachine):
         caller, world = self.callers[number], self.world
         if caller.request is None:
             command = b"%d.%03d " % (number, caller.sequence)
-            caller.request = Request(Op.APPEND, KEY, command) if appends else Request(Op.GET, KEY)
+            caller.request = StoreRequest(Op.APPEND, KEY, command) if appends else StoreRequest(Op.GET, KEY)
             caller.min_length, caller.term = self.length, self.term
         if to < len(world.alive):
             header = Header(JobId(caller.peer, 7, 1), ROUTE, 0)
@@ -132,7 +132,7 @@ class Stores(RuleBasedStateMachine):
                 self.check_reply(caller, caller.request, reply)
                 caller.request = None
 
-    def check_reply(self, caller: Caller, request: Request, reply: Reply) -> None:
+    def check_reply(self, caller: Caller, request: StoreRequest, reply: Reply) -> None:
         if caller.term != self.term:
             reach("a request is answered after a change of primary")
         if reply.code == Code.REFUSED:

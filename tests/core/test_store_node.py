@@ -25,7 +25,7 @@ from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, 
 from palm.core.route import parse_route
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import SnapshotChunk, State, TermRequest
-from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.protocol import Code, Op, StoreRequest
 from palm.core.store_data.rows import Position, StoreRecord
 from palm.testing.harness import NS
 from palm.wire import store as words
@@ -48,7 +48,7 @@ def leading(*members: Peer, disk: Disk | None = None) -> Process:
     return process
 
 
-READ = words.write_request(Request(Op.GET, "a"))
+READ = words.write_request(StoreRequest(Op.GET, "a"))
 
 
 def asks(
@@ -279,7 +279,7 @@ def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
     """A full disk is reported as such."""
     for error, code in (("", Code.OK), ("it is full", Code.REFUSED)):
         process = leading(disk=Disk(0))
-        [persist] = asks(process, payload=words.write_request(Request(Op.SET, "a", b"x")))
+        [persist] = asks(process, payload=words.write_request(StoreRequest(Op.SET, "a", b"x")))
         assert isinstance(persist, Persist)
         [answer] = process.harness.post(Persisted(persist.write_id, error))
         assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)

@@ -13,7 +13,7 @@ from palm.core.route import parse_route
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
-from palm.core.store_data.protocol import WRITES, Code, Op, Origin, Reply, Request
+from palm.core.store_data.protocol import WRITES, Code, Op, Origin, Reply, StoreRequest
 from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER
 from tests.support.examples_from_seeds import random_examples
@@ -52,7 +52,7 @@ class Example:
     def value(self, key: str, version: int) -> bytes:
         return next((entry.value for entry in self.log[:version][::-1] if entry.write.request.key == key), b"")
 
-    def ask(self, request: Request) -> PendingRequest:
+    def ask(self, request: StoreRequest) -> PendingRequest:
         header = header_of(self.rng.randrange(2))
         self.sent[header] += 1
         return self.send(PendingRequest(header, self.sent[header], 0, request, self.now))
@@ -67,7 +67,7 @@ class Example:
     def write(self) -> None:
         op, key = self.rng.choice([Op.SET, Op.APPEND, Op.INCREMENT]), self.rng.choice(KEYS)
         given, before = b"x" if op == Op.APPEND else b"5", self.value(key, len(self.log))
-        self.writes.append(write := self.ask(Request(op, key, given)))
+        self.writes.append(write := self.ask(StoreRequest(op, key, given)))
         if op != Op.INCREMENT:
             self.log.append(Entry(write, given if op == Op.SET else before + given))
         elif b"x" in before:
@@ -81,11 +81,11 @@ class Example:
             reach("a refused write is repeated" if write in self.refused else "a write is repeated")
 
     def read(self) -> None:
-        self.oldest_allowed[self.ask(Request(Op.GET, self.rng.choice(KEYS)))] = self.committed
+        self.oldest_allowed[self.ask(StoreRequest(Op.GET, self.rng.choice(KEYS)))] = self.committed
 
     def watch(self) -> None:
         after = max(0, self.committed - self.rng.choice([0, 0, 2]))
-        self.ask(Request(Op.WATCH, self.rng.choice(["a", "s/"]), after=after, epoch=EPOCH))
+        self.ask(StoreRequest(Op.WATCH, self.rng.choice(["a", "s/"]), after=after, epoch=EPOCH))
 
     def use_disk(self, error: str = "") -> None:
         if self.writing is None:
@@ -129,7 +129,7 @@ class Example:
         self.requests.responses.clear()
         assert self.replica.store.version == len(self.log)
 
-    def check_reply(self, pending: PendingRequest, request: Request, reply: Reply) -> None:
+    def check_reply(self, pending: PendingRequest, request: StoreRequest, reply: Reply) -> None:
         assert reply.version <= self.committed
         if request.op in WRITES:
             assert (reply.code == Code.REFUSED) == (pending in self.refused)
@@ -143,7 +143,7 @@ class Example:
             changes = [(change.version, change.key, bytes(change.value)) for change in reply.changes]
             assert changes == self.changes(request, reply.version) and reply.version >= request.after
 
-    def changes(self, watch: Request, until: int) -> list[tuple[int, str, bytes]]:
+    def changes(self, watch: StoreRequest, until: int) -> list[tuple[int, str, bytes]]:
         changes = [(version, entry.write.request.key, entry.value) for version, entry in enumerate(self.log, 1)]
         return [change for change in changes[watch.after : until] if change[1].startswith(watch.key)]
 
@@ -177,7 +177,7 @@ def test_replaced_sink_cannot_undo_newer_work(seed: int) -> None:
     """The last write of each replaced process."""
 
     def is_accepted(writer: int, origin: Origin | None) -> bool:
-        request = Request(Op.SET, "a", b"", origin=origin)
+        request = StoreRequest(Op.SET, "a", b"", origin=origin)
         requests.on_request(PendingRequest(header_of(writer), next(numbers), 0, request, 0), is_serving=True)
         requests.release_replies(store.version)
         return requests.responses.pop().reply.code == Code.OK

@@ -8,12 +8,12 @@ from palm.core.message import Status
 from palm.core.store import key_value, requests
 from palm.core.store.replica import SnapshotChunk, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
-from palm.core.store_data.protocol import Code, Op, Origin, Request
+from palm.core.store_data.protocol import Code, Op, Origin, StoreRequest
 from palm.core.store_data.rows import Position
 from tests.core.store_primary import EPOCH, NEAR, OWN, TERM, PrimaryHarness, in_service, member, record_of
 
-GET, SET = Request(Op.GET, "a"), Request(Op.SET, "a", b"x")
-WATCH = Request(Op.WATCH, "", after=2, epoch=EPOCH)
+GET, SET = StoreRequest(Op.GET, "a"), StoreRequest(Op.SET, "a", b"x")
+WATCH = StoreRequest(Op.WATCH, "", after=2, epoch=EPOCH)
 
 
 def codes(harness: PrimaryHarness) -> list[Code | None]:
@@ -25,7 +25,7 @@ def codes(harness: PrimaryHarness) -> list[Code | None]:
 def test_invalid_request_is_refused_at_once() -> None:
     """This holds even while the store is not serving."""
     harness = PrimaryHarness()
-    harness.send_request(Request(Op.GET, ""))
+    harness.send_request(StoreRequest(Op.GET, ""))
     assert codes(harness) == [Code.REFUSED]
 
 
@@ -101,7 +101,7 @@ def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch
 
 def test_replica_of_an_older_release_gets_a_snapshot_and_blocks_only_new_operations() -> None:
     harness = in_service(NEAR)
-    others, increment = harness.primary.backups, Request(Op.INCREMENT, "n", b"1")
+    others, increment = harness.primary.backups, StoreRequest(Op.INCREMENT, "n", b"1")
     harness.send_request(increment)
     old = State(TERM, NEAR.peer, False, Position(EPOCH, 2), EPOCH, extended=False)
     harness.primary.on_answer(NEAR.peer, others.by_peer[NEAR.peer].number, old, harness.now)
@@ -119,7 +119,7 @@ def test_increment_is_remembered_until_its_message_ends_or_the_table_is_full(mon
 
     def increment(sequence: int, watermark: int = 0) -> bytes | str:
         harness.send_request(
-            Request(Op.INCREMENT, "n", b"1", origin=Origin(NEAR.peer, sequence, watermark, None, sequence))
+            StoreRequest(Op.INCREMENT, "n", b"1", origin=Origin(NEAR.peer, sequence, watermark, None, sequence))
         )
         reply = harness.primary.requests.responses.pop().reply
         assert reply is not None

@@ -12,7 +12,7 @@ from palm.core.route import parse_route
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
 from palm.core.store.requests import PendingRequest, Requests
-from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, StoreRequest, Ttl
 from palm.wire import store as words
 from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER, rows_of
@@ -40,7 +40,7 @@ class Example:
         self.store = store
         self.requests = Requests(Replica("copy-of-a-test-00", store, durable=False), SERVER, 9)
 
-    def ask(self, request: Request) -> Reply:
+    def ask(self, request: StoreRequest) -> Reply:
         """Send a request from any of two processes, as the primary handles it."""
         assert self.requests.remove_expired(self.now_ms)
         header = Header(JobId(peer_of("caller", self.rng.randrange(2)), 5, 1), parse_route(f"{SERVER}._store"), 0)
@@ -69,12 +69,12 @@ class Example:
 
     def set(self, key: str) -> None:
         ttl = self.generate_ttl(key)
-        self.ask(Request(Op.SET, key, b"100", ttl=ttl))
+        self.ask(StoreRequest(Op.SET, key, b"100", ttl=ttl))
         self.note_write(key, 100, ttl, replaces=True)
 
     def compare_and_set(self, key: str) -> None:
         ttl, matches = self.generate_ttl(key), self.values.get(key) == 100
-        assert self.ask(Request(Op.COMPARE_AND_SET, key, b"200", expected=b"100", ttl=ttl)).size == matches
+        assert self.ask(StoreRequest(Op.COMPARE_AND_SET, key, b"200", expected=b"100", ttl=ttl)).size == matches
         if matches:
             self.note_write(key, 200, ttl, replaces=True)
         elif ttl.session_ms:
@@ -88,7 +88,7 @@ class Example:
         message = watermark + self.rng.randrange(2)
         number = 2 * message + self.rng.randrange(2)
         origin = Origin(scope, message, watermark, increment=number)
-        reply = self.ask(Request(Op.INCREMENT, key, b"1", origin=origin, ttl=ttl))
+        reply = self.ask(StoreRequest(Op.INCREMENT, key, b"1", origin=origin, ttl=ttl))
         if message < known:
             reach("a message writes after it has ended")
             assert reply.code == Code.REFUSED
@@ -102,7 +102,7 @@ class Example:
 
     def delete(self, key: str) -> None:
         is_session = key.startswith(SESSION) and self.rng.random() < 0.5
-        self.ask(Request(Op.DROP, SESSION) if is_session else Request(Op.DELETE, key))
+        self.ask(StoreRequest(Op.DROP, SESSION) if is_session else StoreRequest(Op.DELETE, key))
         self.forget(SESSION if is_session else key)
 
     def wait(self, key: str) -> None:
@@ -116,7 +116,7 @@ class Example:
         self.serve(StoreContent.from_rows(words.DiskReader().rows(sorted(disk.items()))))
 
     def check(self) -> None:
-        replies = {key: self.ask(Request(Op.GET, key)) for key in KEYS}
+        replies = {key: self.ask(StoreRequest(Op.GET, key)) for key in KEYS}
         assert {key: int(reply.value) for key, reply in replies.items() if reply.code == Code.OK} == self.values
 
 

@@ -10,7 +10,7 @@ from palm.core.store import change_log
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
-from palm.core.store_data.protocol import Code, Op, Request
+from palm.core.store_data.protocol import Code, Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.nodes import BEGIN, peer_of
 
@@ -27,7 +27,8 @@ class WatchHarness:
 
     def ask(self, op: Op, key: str, after: int = 0) -> None:
         self.requests.on_request(
-            PendingRequest(CALLER, self.sequence, 0, Request(op, key, b"", after=after, epoch=9), 0), is_serving=True
+            PendingRequest(CALLER, self.sequence, 0, StoreRequest(op, key, b"", after=after, epoch=9), 0),
+            is_serving=True,
         )
         self.sequence += 1
         self.requests.release_replies(self.replica.store.version)
@@ -80,16 +81,18 @@ def test_long_history_is_returned_in_pages_without_gaps(monkeypatch: pytest.Monk
     harness, lengths = WatchHarness(), [0, 1, 1, 3, 1, 1]
     for version in range(1, 6):
         harness.replica.apply(
-            LogEntry(Position(9, version), Request(Op.SET, f"{version}", b"v" * lengths[version]), CALLER.job, version)
+            LogEntry(
+                Position(9, version), StoreRequest(Op.SET, f"{version}", b"v" * lengths[version]), CALLER.job, version
+            )
         )
     seen, pages, more = [], 0, True
     while more:
-        page = harness.replica.store.read(Request(Op.WATCH, "", after=int(seen[-1]) if seen else 0, epoch=9))
+        page = harness.replica.store.read(StoreRequest(Op.WATCH, "", after=int(seen[-1]) if seen else 0, epoch=9))
         seen += [change.key for change in page.changes]
         pages, more = pages + 1, page.more
         assert page.changes and page.version == int(seen[-1])
     assert seen == ["1", "2", "3", "4", "5"] and pages == 3
-    [change] = harness.replica.store.read(Request(Op.WATCH, "4", epoch=9)).changes
+    [change] = harness.replica.store.read(StoreRequest(Op.WATCH, "4", epoch=9)).changes
     assert change.key == "4"
 
 
@@ -101,8 +104,8 @@ def test_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit
     monkeypatch.setattr(change_log, limit, most)
     store = StoreContent.empty(9)
     for version in range(1, 6):
-        store.apply(LogEntry(Position(9, version), Request(Op.SET, "a", bytes(100)), CALLER.job, version))
-    codes = [store.read(Request(Op.WATCH, "", after=after, epoch=9)).code for after in range(6)]
+        store.apply(LogEntry(Position(9, version), StoreRequest(Op.SET, "a", bytes(100)), CALLER.job, version))
+    codes = [store.read(StoreRequest(Op.WATCH, "", after=after, epoch=9)).code for after in range(6)]
     assert codes == [Code.GAP] * 2 + [Code.OK] * 4
     assert [store.can_catch_up(Position(9, version)) for version in range(6)] == [False] * 2 + [True] * 4
 
@@ -112,7 +115,7 @@ def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatc
     requests = Requests(replica := Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True), "shelf", 9)
     for sequence in range(2):
         requests.on_request(
-            PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True
+            PendingRequest(CALLER, sequence, 0, StoreRequest(Op.SET, "a", b"%d" % sequence), 0), is_serving=True
         )
         [persist] = replica.start_write()
         replica.on_written(persist.write_id, "it is full" * sequence)
@@ -129,14 +132,14 @@ def test_request_over_the_waiting_limit_gets_busy(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("palm.core.store.requests.MAX_PENDING_REQUESTS", 2)
     harness = WatchHarness()
     for sequence in range(3):
-        harness.requests.on_request(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
+        harness.requests.on_request(PendingRequest(CALLER, sequence, 0, StoreRequest(Op.GET, "a"), 0), is_serving=False)
     assert [(one.pending.sequence, one.status) for one in harness.requests.responses] == [(2, Status.BUSY)]
 
 
 def test_no_request_waits_long_without_an_answer() -> None:
     """A watch can be renewed. A write's outcome is reported as unknown."""
     requests = WatchHarness().requests
-    pending = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
+    pending = [StoreRequest(Op.GET, "a"), StoreRequest(Op.SET, "a"), StoreRequest(Op.WATCH, "a", epoch=9)]
     for sequence, request in enumerate(pending):
         requests.on_request(PendingRequest(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
     requests.expire(BEGIN + HOLD_TIMEOUT_NS - 1, 0, "it waits")

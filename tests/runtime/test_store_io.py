@@ -8,7 +8,7 @@ from palm.core.effect import Drained, LogWarning, Persist, ReadReplicaSet, Write
 from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
 from palm.ports.registry import Compare, Delete
 from palm.ports.storage import CHUNK_BYTES
@@ -79,7 +79,7 @@ def test_disk_keeps_its_name_and_data() -> None:
         names.append(name)
         assert store.version == len(store) == version
         copy = Replica(name, store if version else StoreContent.empty(3), durable=True)
-        request = Request(Op.SET, f"k{version}", b"x" * CHUNK_BYTES)
+        request = StoreRequest(Op.SET, f"k{version}", b"x" * CHUNK_BYTES)
         copy.apply(LogEntry(Position(3, version + 1), request, JOB, version))
         assert len(list(copy.store.entries_since(Position(3, version)) or ())) == 1, (
             "an up-to-date replica needs only the new row"

@@ -10,7 +10,7 @@ import pytest
 import palm
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
-from palm.core.store_data.protocol import Op, Request
+from palm.core.store_data.protocol import Op, StoreRequest
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.server import store_origin
 
@@ -30,7 +30,7 @@ def token_of_write(origins: store_origin.Origins, job: int) -> int:
     context = copy_context()
     context.run(CURRENT.set, Work(Batch(header, 0, [0], [b""]), None, lambda: 0))
     with pytest.raises(StopIteration) as end:
-        context.run(next, origins.attach(Ordered(), Operations(), None, Request(Op.SET, "key")))
+        context.run(next, origins.attach(Ordered(), Operations(), None, StoreRequest(Op.SET, "key")))
     return end.value.value.origin.token
 
 

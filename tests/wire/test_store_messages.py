@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Append, Fetch, SnapshotChunk, State, TermRequest
 from palm.core.store_data.items import StoreItem
-from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl, WriteResult
+from palm.core.store_data.protocol import Code, Op, Origin, Reply, StoreRequest, Ttl, WriteResult
 from palm.core.store_data.rows import (
     CallerRow,
     ExpiryRow,
@@ -40,7 +40,17 @@ origins = st.none() | st.builds(Origin, names, numbers, numbers, st.none() | num
 ttls = st.none() | st.builds(Ttl, numbers, texts, numbers, numbers)
 fences = st.none() | st.builds(Fence, names, numbers, numbers, names, numbers)
 requests = st.builds(
-    Request, st.sampled_from(Op), texts, data, st.booleans(), texts, numbers, numbers, origins, st.none() | data, ttls
+    StoreRequest,
+    st.sampled_from(Op),
+    texts,
+    data,
+    st.booleans(),
+    texts,
+    numbers,
+    numbers,
+    origins,
+    st.none() | data,
+    ttls,
 )
 changes = st.builds(WriteResult, numbers, st.sampled_from(["set", "delete", "drop"]), texts, data)
 replies = st.builds(
@@ -75,7 +85,7 @@ states = st.builds(State, numbers, names, st.booleans(), positions, numbers, tex
 
 @settings(max_examples=scaled(100))
 @given(requests, replies)
-def test_requests_and_replies_round_trip(request: Request, reply: Reply) -> None:
+def test_requests_and_replies_round_trip(request: StoreRequest, reply: Reply) -> None:
     assert store_codec.read_request(store_codec.write_request(request)) == request
     assert store_codec.read_reply(store_codec.write_reply(reply)) == reply
 

@@ -132,7 +132,7 @@ class Backups:
     def outdated_instance(self) -> str:
         """Describe an instance that runs a release too old to apply newer store operations, such as compare-and-set.
 
-        Return an empty string if all backups run a recent enough release. `Request.is_extended` defines the newer
+        Return an empty string if all backups run a recent enough release. `StoreRequest.is_extended` defines the newer
         operations.
         """
         for peer, backup in self.by_peer.items():

@@ -26,7 +26,7 @@ from palm.core.store_data.protocol import (
     Op,
     Origin,
     Reply,
-    Request,
+    StoreRequest,
     WriteResult,
     parse_counter,
 )
@@ -204,7 +204,7 @@ class StoreContent:
         matching = [key for key in keys[:PAGE_KEYS] if key.startswith(prefix)]
         return matching, len(keys) > PAGE_KEYS and keys[-1].startswith(prefix)
 
-    def read(self, request: Request) -> Reply:
+    def read(self, request: StoreRequest) -> Reply:
         """Return the reply to a read-only request."""
         if request.op == Op.GET:
             item = self.items.get(request.key)
@@ -216,7 +216,7 @@ class StoreContent:
             return Reply(keys=tuple(keys), more=more, version=self.version, epoch=self.epoch)
         return self._watch_reply(request)
 
-    def _watch_reply(self, request: Request) -> Reply:
+    def _watch_reply(self, request: StoreRequest) -> Reply:
         """Return the reply to a request that watches for changes. If the request's `epoch` is 0, the watch is just
         starting, and the reply contains only the store's current version.
         """
@@ -231,12 +231,12 @@ class StoreContent:
         more = version is not None
         return Reply(changes=changes, version=self.version if version is None else version, epoch=self.epoch, more=more)
 
-    def next_removal(self, now_ms: int) -> Request | None:
+    def next_removal(self, now_ms: int) -> StoreRequest | None:
         """Return a request that deletes the next expired key or group of keys, or None if nothing has expired by the
         Unix time `now_ms`.
         """
         row = self._expiries.next_expired(now_ms)
-        return None if row is None else Request(Op.DROP if row.is_prefix else Op.DELETE, row.key)
+        return None if row is None else StoreRequest(Op.DROP if row.is_prefix else Op.DELETE, row.key)
 
     def saved_reply(self, job: JobId, sequence: int) -> Reply | Literal["obsolete"] | None:
         """Check whether a write is a duplicate of one that the store has already applied.
@@ -257,7 +257,7 @@ class StoreContent:
             return None
         return self._replies.get(_job_of(origin), {}).get(origin.increment)
 
-    def stale_reason(self, request: Request, writer: str) -> str:
+    def stale_reason(self, request: StoreRequest, writer: str) -> str:
         """Return the reason why a write by a server function is too late to be accepted, or "" if the write is
         acceptable.
 
@@ -276,7 +276,7 @@ class StoreContent:
             return f"{refused}, because another instance of this ordered sink has taken over the job"
         return ""
 
-    def rejection_reason(self, request: Request) -> str:
+    def rejection_reason(self, request: StoreRequest) -> str:
         """Return the reason why the write cannot be applied to the current content, or "" if it can."""
         if request.op == Op.INCREMENT:
             total = self._incremented_value(request)
@@ -299,14 +299,14 @@ class StoreContent:
             )
         return ""
 
-    def _growth(self, request: Request) -> int:
+    def _growth(self, request: StoreRequest) -> int:
         """Return the number of bytes that the write would add."""
         before = None if request.generate_key else self.items.get(request.key)
         if before is None:
             return len(request.key) + len(request.value)
         return len(request.value) - (0 if request.op == Op.APPEND else len(before.value))
 
-    def _incremented_value(self, request: Request) -> int | None:
+    def _incremented_value(self, request: StoreRequest) -> int | None:
         """Return the result of an increment, or None if the key's value is not a counter."""
         item = self.items.get(request.key)
         before = 0 if item is None else parse_counter(item.value)

@@ -38,7 +38,7 @@ from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk
 from palm.core.store.requests import PendingRequest, Response
 from palm.core.store_data.protocol import FUNCTION as STORE
-from palm.core.store_data.protocol import Reply, Request
+from palm.core.store_data.protocol import Reply, StoreRequest
 from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
@@ -55,7 +55,7 @@ class StoreCodec(Protocol):
     The decoding methods raise `BadFrame` for malformed input.
     """
 
-    def read_request(self, payload: bytes) -> Request: ...
+    def read_request(self, payload: bytes) -> StoreRequest: ...
     def write_reply(self, reply: Reply) -> bytes: ...
     def read_command(self, payload: bytes) -> Command: ...
     def write_command(self, command: Command) -> bytes: ...
@@ -207,7 +207,7 @@ class StoreNode:
                 return self._forward(event, now)
         return []
 
-    def read_now(self, request: Request, now: int) -> Reply | None:
+    def read_now(self, request: StoreRequest, now: int) -> Reply | None:
         """Return the reply to a read if this instance is the primary and would send it at once, and otherwise None."""
         return (
             self.primary.read_now(request, now) if self.primary is not None and self.leadership.is_valid(now) else None

@@ -43,7 +43,7 @@ from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backup, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
 from palm.core.store.replica import Answer, Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
-from palm.core.store_data.protocol import Reply, Request
+from palm.core.store_data.protocol import Reply, StoreRequest
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
 REPLICA_COUNT = 3
@@ -202,7 +202,7 @@ class Primary:
         can_execute = not self.requests.has_queued and self._prepare_to_serve(pending.received_at)
         self.requests.on_request(pending, is_serving=can_execute)
 
-    def read_now(self, request: Request, now: int) -> Reply | None:
+    def read_now(self, request: StoreRequest, now: int) -> Reply | None:
         """Return the reply to a read, or None if it must wait for earlier requests, a commit or an expiry."""
         store = self.replica.store
         if not self.is_serving or self._is_too_early(now) or self.requests.has_queued:

@@ -80,7 +80,7 @@ class State(NamedTuple):
     """The reason why the replica could not store the last changes, if any."""
     extended: bool = True
     """Whether the replica runs a release that supports the newer store operations, such as compare-and-set (see
-    `Request.is_extended`).
+    `StoreRequest.is_extended`).
     """
 
 

@@ -12,7 +12,7 @@ from typing import Callable, NamedTuple
 from palm.core.bounded import put_bounded
 from palm.core.message import Header, JobId, Peer, Status
 from palm.core.store.replica import Replica
-from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason, old_release_reason
+from palm.core.store_data.protocol import WRITES, Code, Op, Reply, StoreRequest, denial_reason, old_release_reason
 from palm.core.store_data.rows import LogEntry, Position
 
 HOLD_TIMEOUT_NS = 2_000_000_000
@@ -36,7 +36,7 @@ class PendingRequest(NamedTuple):
     header: Header
     sequence: int
     floor: int
-    request: Request
+    request: StoreRequest
     received_at: int
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 
-from palm.core.store_data.protocol import Op, Request, Ttl
+from palm.core.store_data.protocol import Op, StoreRequest, Ttl
 from palm.core.store_data.rows import ExpiryRow
 
 
@@ -22,7 +22,7 @@ class Expiries:
     def rows(self) -> Iterable[ExpiryRow]:
         return self._rows.values()
 
-    def changes(self, request: Request, key: str, *, is_new_value: bool) -> list[ExpiryRow]:
+    def changes(self, request: StoreRequest, key: str, *, is_new_value: bool) -> list[ExpiryRow]:
         """Return the changes to expiry times that result from a write to `key`.
 
         `is_new_value` is true if the write creates the key or replaces its value. Deleting all keys with a prefix

@@ -83,7 +83,7 @@ class Ttl(NamedTuple):
     """
 
 
-class Request(NamedTuple):
+class StoreRequest(NamedTuple):
     """A request to the store.
 
     For the DROP, LIST and WATCH operations, `key` is a key prefix. A SET with `made=True` asks the store to generate a
@@ -146,7 +146,7 @@ class Reply(NamedTuple):
     more: bool = False
 
 
-def denial_reason(request: Request) -> str:
+def denial_reason(request: StoreRequest) -> str:
     """Return the reason why the request is invalid, or "" if it is valid."""
     key, noun = request.key, "prefix" if request.op in (Op.DROP, Op.LIST, Op.WATCH) else "key"
     if not key and noun == "key" and not request.generate_key:
@@ -184,7 +184,7 @@ def parse_counter(value: Value) -> int | None:
     return number if number in COUNTER_RANGE else None
 
 
-def old_release_reason(request: Request, instance: str) -> str:
+def old_release_reason(request: StoreRequest, instance: str) -> str:
     """Return the error message for a request that was rejected because `instance` runs a release that does not support
     the operation.
     """

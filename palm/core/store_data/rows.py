@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from palm.core.message import JobId
 from palm.core.store_data.items import StoreItem, StoreItems
-from palm.core.store_data.protocol import Reply, Request
+from palm.core.store_data.protocol import Reply, StoreRequest
 
 
 class Position(NamedTuple):
@@ -26,7 +26,7 @@ class LogEntry(NamedTuple):
     """
 
     position: Position
-    request: Request
+    request: StoreRequest
     job: JobId
     sequence: int
     floor: int = 0

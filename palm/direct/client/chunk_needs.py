@@ -9,7 +9,7 @@ from palm.connectors.files.locations import split_compression
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.readers import format_of
 from palm.direct import chunk_marks
-from palm.direct.splits import Split
+from palm.direct.splits import InputSplit
 from palm.named_jobs.job_types import JobTypes
 
 
@@ -17,7 +17,7 @@ class ChunkNeeds:
     """The needs of one run, which has the splits `splits` left and writes files of `sink_formats`."""
 
     def __init__(
-        self, options: ReadOptions, splits: Iterable[Split], sink_formats: Collection[Format], types: JobTypes
+        self, options: ReadOptions, splits: Iterable[InputSplit], sink_formats: Collection[Format], types: JobTypes
     ) -> None:
         ranges = [file_range for split in splits for file_range in split.ranges]
         names = [file_range.file.lower() for file_range in ranges]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from palm.connectors.files.finished_files import REMEDY, ChangedFile, FinishedFiles
 from palm.connectors.files.locations import FileInfo, Location, error_text, split_compression
 from palm.connectors.files.partitions import Partitions
-from palm.direct.splits import FileRange, Split, has_version, version_of
+from palm.direct.splits import FileRange, InputSplit, has_version, version_of
 from palm.errors import ConnectorError, JobChanged
 from palm.ports.journal import Transaction
 
@@ -71,7 +71,7 @@ class InputFiles:
         """The files as the journal stores them."""
         return list(self._files.values())
 
-    def runs_to_end(self, split: Split) -> bool:
+    def runs_to_end(self, split: InputSplit) -> bool:
         """Whether a worker may keep a split beyond its time, because the rest would be slow to continue."""
         if split.partitions or self._location.is_http:
             return True

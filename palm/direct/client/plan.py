@@ -22,7 +22,7 @@ from palm.direct.client import sizing
 from palm.direct.client.failures import EndedRows
 from palm.direct.client.inputs import InputChange, InputFiles
 from palm.direct.messages import Answer, FailedRow
-from palm.direct.splits import FileRange, Slice, Split, WrittenFile, WrittenTable
+from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable
 from palm.named_jobs.job_types import DIRECT_STAGE
 from palm.named_jobs.jobs import DIRECT_REDUCES, DIRECT_SHARE
 from palm.named_jobs.progress import Progress
@@ -79,7 +79,7 @@ class Plan:
             self._outcome_queue.record(Progress(write=self._delete_records))
             stored = []
 
-        self.splits = _in_input_order(_decode(stored, _SPLIT, Split))
+        self.splits = _in_input_order(_decode(stored, _SPLIT, InputSplit))
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
         self.unpublished: dict[bytes, list[WrittenFile]] = _decode(stored, _UNPUBLISHED, list[WrittenFile])
         self.has_written = False
@@ -150,9 +150,9 @@ class Plan:
             self._save(records, ended.write, partial(self.inputs.write_change, change))
         return keys
 
-    def _drop_ranges(self, names: set[bytes], records: list[_Record]) -> list[Split]:
+    def _drop_ranges(self, names: set[bytes], records: list[_Record]) -> list[InputSplit]:
         """Remove the splits that have these files, and return new ones for their other ranges."""
-        splits: list[Split] = []
+        splits: list[InputSplit] = []
         for key, split in list(self.splits.items()):
             kept = [file_range for file_range in split.ranges if file_range.name not in names]
             if len(kept) < len(split.ranges):
@@ -169,7 +169,7 @@ class Plan:
 
     # -- splits. Each method queues its change for the next commit, and returns the keys of the new splits. ------------
 
-    def replace_split(self, key: bytes, splits: Sequence[Split]) -> list[bytes]:
+    def replace_split(self, key: bytes, splits: Sequence[InputSplit]) -> list[bytes]:
         records: list[_Record] = []
         with self._threads.changed:
             self._remove_split(key, records)
@@ -177,7 +177,7 @@ class Plan:
             self._save(records)
         return keys
 
-    def commit_answer(self, key: bytes, rest: Sequence[Split], answer: Answer) -> list[bytes]:
+    def commit_answer(self, key: bytes, rest: Sequence[InputSplit], answer: Answer) -> list[bytes]:
         """Replace a split with its rest, and store what it has done, in one transaction."""
         records = [_Record(_TABLE, table.id.encode(), pack(table)) for table in answer.tables]
         with self._threads.changed:
@@ -216,7 +216,7 @@ class Plan:
         self.rows += ended.delivered + len(ended.failed_rows)
         return ended
 
-    def _add_splits(self, splits: Sequence[Split], records: list[_Record]) -> list[bytes]:
+    def _add_splits(self, splits: Sequence[InputSplit], records: list[_Record]) -> list[bytes]:
         keys = []
         for split in splits:
             key = os.urandom(8)
@@ -246,7 +246,7 @@ class Plan:
         splits = []
         for number in range(count):
             partitions = range(PARTITIONS * number // count, PARTITIONS * (number + 1) // count)
-            splits.append(Split(partitions=list(partitions)))
+            splits.append(InputSplit(partitions=list(partitions)))
         records = [_Record(_MERGING, b"", b"")]
         with self._threads.changed:
             self.is_merging = True
@@ -293,7 +293,7 @@ def _decode(stored: list[_Record], kind: int, cls: Any) -> dict[bytes, Any]:
     return values
 
 
-def _in_input_order(splits: dict[bytes, Split]) -> dict[bytes, Split]:
+def _in_input_order(splits: dict[bytes, InputSplit]) -> dict[bytes, InputSplit]:
     def first_file(key: bytes) -> int:
         ranges = splits[key].ranges
         return ranges[0].number if ranges else -1

@@ -28,7 +28,7 @@ from palm.direct.client.publisher import Publisher
 from palm.direct.client.surveys import Surveys
 from palm.direct.client.workers import Workers
 from palm.direct.messages import Answer, Problem, SplitRequest, encode_options, encode_request
-from palm.direct.splits import Split
+from palm.direct.splits import InputSplit
 from palm.errors import BadRequest, ConnectorError, DeadLettered, Forbidden, PalmError
 from palm.messaging.core import ClientCore
 from palm.messaging.jobs.runner import JobRunner, MessageMetadata
@@ -45,7 +45,7 @@ _ERRORS: dict[str, type[PalmError]] = {"Forbidden": Forbidden, "Refused": BadReq
 
 class _Sent(NamedTuple):
     key: bytes
-    split: Split
+    split: InputSplit
     survey: Survey | None
     sent_at: float
 
@@ -160,7 +160,7 @@ class SplitSender:
         writes_results = self._plan.is_merging or not self._traits.is_reducing
         return self._publisher.needs_schema and writes_results
 
-    def _request_for(self, split: Split, survey: Survey | None) -> SplitRequest:
+    def _request_for(self, split: InputSplit, survey: Survey | None) -> SplitRequest:
         workers = len(self._workers)
         # A worker that has nearly finished its split can take a part of this one, which would otherwise end long after.
         left_bytes = self._plan.left_bytes - self._estimate_read_bytes()
@@ -220,7 +220,7 @@ class SplitSender:
                 self._update_patience()
                 self.add(next_keys)
 
-    def _on_ending(self, key: bytes, split: Split, ending: Ending) -> list[bytes]:
+    def _on_ending(self, key: bytes, split: InputSplit, ending: Ending) -> list[bytes]:
         """Commit the end of an attempt, and return the keys of the splits to send next."""
         if key not in self._plan.splits:  # its file has changed meanwhile, and is read again
             return []
@@ -237,7 +237,7 @@ class SplitSender:
             return [key]
         return self._commit(key, split, answer)
 
-    def _commit(self, key: bytes, split: Split, answer: Answer) -> list[bytes]:
+    def _commit(self, key: bytes, split: InputSplit, answer: Answer) -> list[bytes]:
         rest = self._rest_of(split, answer)
         if answer.ran_s and self._is_probing and answer.needed_survey is None:
             self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
@@ -252,7 +252,7 @@ class SplitSender:
                 self._downloaded_by[keys[0]] = Peer(answer.peer)
         return keys
 
-    def _rest_of(self, split: Split, answer: Answer) -> list[Split]:
+    def _rest_of(self, split: InputSplit, answer: Answer) -> list[InputSplit]:
         """Learn the function's speed from an answer, and divide the rest of its split among the workers."""
         if not answer.ran_s or not split.ranges:
             return answer.rest
@@ -260,7 +260,7 @@ class SplitSender:
             rest_bytes = sum(rest.size_bytes for rest in answer.rest)
             self._pace.record(split.size_bytes - rest_bytes, answer.ran_s)
         share_bytes = self._pace.share_bytes(self._plan.left_bytes, len(self._workers))
-        groups: list[Split] = []
+        groups: list[InputSplit] = []
         for rest in answer.rest:
             groups += sizing.grouped(rest, share_bytes)
         return groups

@@ -6,7 +6,7 @@ from math import ceil
 
 from msgspec.structs import replace
 
-from palm.direct.splits import FileRange, Split
+from palm.direct.splits import FileRange, InputSplit
 
 MIN_SPLIT_BYTES = 256 << 10
 """The least size of a split while the function's speed is unknown."""
@@ -60,7 +60,7 @@ class Pace:
         return min(RUN_S, max(LAST_RUN_S, share_s / 2))
 
 
-def piece_bytes(split: Split, share_bytes: int) -> int:
+def piece_bytes(split: InputSplit, share_bytes: int) -> int:
     """Return the size of the pieces into which a worker should cut a split, or 0 if it should run the split."""
     if len(split.ranges) != 1 or split.is_suspect:
         return 0
@@ -69,13 +69,13 @@ def piece_bytes(split: Split, share_bytes: int) -> int:
     return min(share_bytes, MAX_SPLIT_BYTES)
 
 
-def first_splits(files: list[FileRange], workers: int) -> list[Split]:
+def first_splits(files: list[FileRange], workers: int) -> list[InputSplit]:
     """Group new files into about four splits for each worker."""
     split_bytes = sum(file.size_bytes for file in files) // (4 * workers)
-    return grouped(Split(files), max(MIN_SPLIT_BYTES, min(MAX_SPLIT_BYTES, split_bytes)))
+    return grouped(InputSplit(files), max(MIN_SPLIT_BYTES, min(MAX_SPLIT_BYTES, split_bytes)))
 
 
-def grouped(split: Split, split_bytes: int) -> list[Split]:
+def grouped(split: InputSplit, split_bytes: int) -> list[InputSplit]:
     """Divide a split's ranges into groups of at most `split_bytes`. A larger range stays alone, for a worker to cut.
 
     A group has only consecutive files, because a map-reduce folds it into one table.

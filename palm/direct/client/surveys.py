@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from palm.connectors.files.csv_rows import Survey
 from palm.direct.messages import Answer, Conclusions
-from palm.direct.splits import Split
+from palm.direct.splits import InputSplit
 
 _FileKey = tuple[bytes, str]
 
@@ -22,13 +22,13 @@ class Surveys:
         self._needed: dict[_FileKey, Survey] = {}
         self._running: set[_FileKey] = set()
 
-    def must_wait(self, split: Split) -> bool:
+    def must_wait(self, split: InputSplit) -> bool:
         return _file_of(split) in self._running
 
-    def conclusions_for(self, split: Split) -> Conclusions:
+    def conclusions_for(self, split: InputSplit) -> Conclusions:
         return self._conclusions.get(_file_of(split), Conclusions())
 
-    def begin(self, split: Split) -> Survey | None:
+    def begin(self, split: InputSplit) -> Survey | None:
         """Return the survey that the split's worker must make, if any. The caller must pass the split to `end`."""
         file = _file_of(split)
         survey = self._needed.pop(file, None)
@@ -36,10 +36,10 @@ class Surveys:
             self._running.add(file)
         return survey
 
-    def end(self, split: Split) -> None:
+    def end(self, split: InputSplit) -> None:
         self._running.discard(_file_of(split))
 
-    def add_answer(self, split: Split, answer: Answer) -> None:
+    def add_answer(self, split: InputSplit, answer: Answer) -> None:
         file = _file_of(split)
         known = self.conclusions_for(split)
         if answer.conclusions is not None:
@@ -50,7 +50,7 @@ class Surveys:
             del self._needed[file]
 
 
-def _file_of(split: Split) -> _FileKey:
+def _file_of(split: InputSplit) -> _FileKey:
     if len(split.ranges) != 1:
         return b"", ""
     return split.ranges[0].name, split.ranges[0].version

@@ -14,7 +14,7 @@ from palm.connectors.files.locations import without_secrets
 from palm.core.message import Failure, Status
 from palm.core.route import Stage
 from palm.direct.messages import Answer, Failed, SplitRequest
-from palm.direct.splits import Split
+from palm.direct.splits import InputSplit
 from palm.direct.worker import cutting
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.calls import Calls
@@ -103,7 +103,7 @@ class Attempt:
 
     # -- dividing -----------------------------------------------------------------------------------------------------
 
-    def _divide(self, source: SplitInput) -> list[Split]:
+    def _divide(self, source: SplitInput) -> list[InputSplit]:
         """Return the pieces that replace the split, or none if it is to run here."""
         request = self._request
         split = request.split
@@ -125,13 +125,13 @@ class Attempt:
         harmless_crashes = 0 if split.is_suspect else 1  # the first crash is usually not the fault of the split
         return bool(split.evidence) or len(self._message.effect.batch.deaths) > harmless_crashes
 
-    def _narrow(self, source: SplitInput) -> list[Split]:
+    def _narrow(self, source: SplitInput) -> list[InputSplit]:
         ranges = self._request.split.ranges
         if len(ranges) == 1:
             with source.open(ranges[0]) as opened:
                 return cutting.narrow(opened)
         size = ceil(len(ranges) / cutting.NARROWING_PIECES)
-        return [Split(ranges[start : start + size], is_suspect=True) for start in range(0, len(ranges), size)]
+        return [InputSplit(ranges[start : start + size], is_suspect=True) for start in range(0, len(ranges), size)]
 
     # -- running ------------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from palm.connectors.files.file_source import BATCH_BYTES
 from palm.connectors.files.parquet import ParquetRows
-from palm.direct.splits import FileRange, Position, Split
+from palm.direct.splits import FileRange, InputSplit, Position
 from palm.direct.worker import scanning
 from palm.direct.worker.ranges import RangeReader
 
@@ -25,7 +25,7 @@ BLOCKS_PER_PIECE = 16
 """The precision with which the reader finds the end of a piece."""
 
 
-def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
+def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[InputSplit]:
     """Return up to `max_pieces` pieces of at most about `piece_bytes`, and the rest of the range."""
     whole = source.range
     count = ceil(whole.size_bytes / piece_bytes)
@@ -36,16 +36,16 @@ def cut(source: RangeReader, piece_bytes: int, max_pieces: int) -> list[Split]:
         starts = _read_through(source, max_pieces, max_pieces * piece_bytes, piece_bytes)
     elif not starts:
         starts = _read_through(source, count, inf, piece_bytes)
-    return [Split([piece]) for piece in _pieces(source, starts)]
+    return [InputSplit([piece]) for piece in _pieces(source, starts)]
 
 
-def narrow(source: RangeReader) -> list[Split]:
+def narrow(source: RangeReader) -> list[InputSplit]:
     """Return the pieces of a range that may have crashed a worker."""
     pieces = _pieces(source, _read_through(source, NARROWING_PIECES, inf, source.range.size_bytes))
     splits = []
     for piece in pieces:
         is_single = len(pieces) == 1 or piece.stop_line == piece.start.line + 1
-        splits.append(Split([piece], is_suspect=True, is_single=is_single))
+        splits.append(InputSplit([piece], is_suspect=True, is_single=is_single))
     return splits
 
 

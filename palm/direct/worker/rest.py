@@ -6,14 +6,14 @@ from types import NoneType
 
 from msgspec.structs import replace
 
-from palm.direct.splits import FileRange, Split
+from palm.direct.splits import FileRange, InputSplit
 from palm.direct.worker.outcomes import Block, classes_of
 
 
 class Rest:
     """The rows of `split` that have not run. Rows finish out of order, so a range also lists its finished lines."""
 
-    def __init__(self, split: Split) -> None:
+    def __init__(self, split: InputSplit) -> None:
         self._split = split
         self._ranges: dict[int, FileRange] = {}
         """The rest of each file that has one, by its number."""
@@ -41,7 +41,7 @@ class Rest:
         done = [line for line in done_lines if line > left.start.line]
         self._ranges[rows.range.number] = replace(left, done=done)
 
-    def as_splits(self, *, has_unread_rows: bool) -> list[Split]:
+    def as_splits(self, *, has_unread_rows: bool) -> list[InputSplit]:
         """Return one split, or none if all rows have run."""
         if not self._ranges or self._last_range is None:
             return []

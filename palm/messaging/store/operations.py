@@ -15,7 +15,7 @@ from palm.core.store_data.protocol import (
     Code,
     Op,
     Reply,
-    Request,
+    StoreRequest,
     Ttl,
     WriteResult,
     denial_reason,
@@ -61,7 +61,7 @@ class Change(NamedTuple):
     version: Version
 
 
-AttachOrigin = Callable[["StoreOperations", Wake, Request], Steps[Request]]
+AttachOrigin = Callable[["StoreOperations", Wake, StoreRequest], Steps[StoreRequest]]
 """A callback that is used when a server function sends a request to the store. The callback adds to the request the
 identity of the message that the server function is processing.
 """
@@ -85,7 +85,7 @@ class StoreOperations:
         self._route: str = f"{server}.{FUNCTION}"
 
     def get(self, wake: Wake, key: str) -> Steps[bytes | None]:
-        reply = yield from self._request(wake, Request(Op.GET, self._full_key(key)))
+        reply = yield from self._request(wake, StoreRequest(Op.GET, self._full_key(key)))
         return None if reply.code == Code.MISSING else reply.value
 
     def set(self, wake: Wake, value: bytes, key: str | None, ttl: float | None) -> Steps[str]:
@@ -97,13 +97,13 @@ class StoreOperations:
         generates_key = key is None
         full_key = self.prefix if key is None else self._full_key(key)
         reply = yield from self._request(
-            wake, Request(Op.SET, full_key, self._check_bytes(value, key), generates_key, ttl=self._ttl(ttl))
+            wake, StoreRequest(Op.SET, full_key, self._check_bytes(value, key), generates_key, ttl=self._ttl(ttl))
         )
         return reply.key[len(self.prefix) :]
 
     def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
         reply = yield from self._request(
-            wake, Request(Op.APPEND, self._full_key(key), self._check_bytes(value, key), ttl=self._ttl())
+            wake, StoreRequest(Op.APPEND, self._full_key(key), self._check_bytes(value, key), ttl=self._ttl())
         )
         return reply.size
 
@@ -111,7 +111,7 @@ class StoreOperations:
         self, wake: Wake, key: str, expected: bytes | None, value: bytes, ttl: float | None
     ) -> Steps[bool]:
         expected = None if expected is None else self._check_bytes(expected, key)
-        request = Request(
+        request = StoreRequest(
             Op.COMPARE_AND_SET,
             self._full_key(key),
             self._check_bytes(value, key),
@@ -127,29 +127,29 @@ class StoreOperations:
         if int(amount) not in COUNTER_RANGE:
             raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
         reply = yield from self._request(
-            wake, Request(Op.INCREMENT, self._full_key(key), b"%d" % amount, ttl=self._ttl(ttl))
+            wake, StoreRequest(Op.INCREMENT, self._full_key(key), b"%d" % amount, ttl=self._ttl(ttl))
         )
         return int(reply.value)
 
     def delete(self, wake: Wake, key: str) -> Steps[bool]:
-        reply = yield from self._request(wake, Request(Op.DELETE, self._full_key(key), ttl=self._ttl()))
+        reply = yield from self._request(wake, StoreRequest(Op.DELETE, self._full_key(key), ttl=self._ttl()))
         return reply.code == Code.OK
 
     def drop(self, wake: Wake) -> Steps[int]:
-        reply = yield from self._request(wake, Request(Op.DROP, self.prefix))
+        reply = yield from self._request(wake, StoreRequest(Op.DROP, self.prefix))
         return reply.size
 
     def keys(self, wake: Wake, prefix: str) -> Steps[list[str]]:
         full_key = self.prefix + self._check_text(prefix, "prefix")
         keys: list[str] = []
         while True:
-            reply = yield from self._request(wake, Request(Op.LIST, full_key, start=keys[-1] if keys else ""))
+            reply = yield from self._request(wake, StoreRequest(Op.LIST, full_key, start=keys[-1] if keys else ""))
             keys += reply.keys
             if not reply.more or not reply.keys:
                 return [key[len(self.prefix) :] for key in keys]
 
     def now(self, wake: Wake) -> Steps[Version]:
-        reply = yield from self._request(wake, Request(Op.WATCH, self.prefix))
+        reply = yield from self._request(wake, StoreRequest(Op.WATCH, self.prefix))
         return Version(reply.epoch, reply.version)
 
     def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
@@ -157,7 +157,7 @@ class StoreOperations:
         the next request for changes should resume. The changes are empty if nothing has been written.
         """
         full_key = self.prefix + self._check_text(prefix, "prefix")
-        reply = yield from self._request(wake, Request(Op.WATCH, full_key, after=after.number, epoch=after.epoch))
+        reply = yield from self._request(wake, StoreRequest(Op.WATCH, full_key, after=after.number, epoch=after.epoch))
         changes = [self._change(change, reply.epoch) for change in reply.changes]
         return changes, Version(reply.epoch, reply.version)
 
@@ -194,7 +194,7 @@ class StoreOperations:
             )
         return value
 
-    def _request(self, wake: Wake, request: Request) -> Steps[Reply]:
+    def _request(self, wake: Wake, request: StoreRequest) -> Steps[Reply]:
         """Send a request, and retry until the timeout for as long as the store is unavailable."""
         problem = denial_reason(request)
         if problem:
@@ -234,7 +234,7 @@ class StoreOperations:
 
     def _diagnose(self, wake: Wake, remaining_s: float) -> Steps[str]:
         """Ask the store why a write timed out. Returns "" if the store gives no reason."""
-        probe = write_request(Request(Op.WATCH))
+        probe = write_request(StoreRequest(Op.WATCH))
         try:
             reply = read_reply((yield from self.core.call(wake, self._route, probe, CallSpec(remaining_s))))
         except PalmError:

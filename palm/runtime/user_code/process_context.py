@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Awaitable, Callable, NamedTuple, Protocol, TypeVar
 
-from palm.core.store_data.protocol import Reply, Request
+from palm.core.store_data.protocol import Reply, StoreRequest
 from palm.errors import BadRequest
 from palm.ports.child import MarkCallback
 from palm.ports.host import Host
@@ -53,7 +53,7 @@ class LocalStore(NamedTuple):
     """A hint for any thread. Only `read` decides."""
     hand_over: Callable[[Callable[[], None]], bool]
     """See `Host.hand_over`."""
-    read: Callable[[Request], Reply | None]
+    read: Callable[[StoreRequest], Reply | None]
     """See `StoreNode.read_now`. Call this through `hand_over`."""
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import count
 
 from palm.sim.draws import DrawKey, Uniform
-from palm.sim.services.service import Request, Service
+from palm.sim.services.service import Service, ServiceRequest
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
@@ -161,7 +161,7 @@ class Connection:
             self._at_client_ns = max(self._at_client_ns, self.kernel.now + next(self._latencies_ns))
             self.kernel.call_at(self._at_client_ns, arrive)
 
-    def _arrive(self, request: Request, loss: LoseReply | None) -> None:
+    def _arrive(self, request: ServiceRequest, loss: LoseReply | None) -> None:
         if self._service.outages and not self._is_direct:
             return
         if loss is not None:

@@ -13,7 +13,7 @@ import fakeredis
 from fakeredis._helpers import SimpleError, SimpleString
 from fakeredis._socket import FakeSocket
 
-from palm.sim.services.service import Client, Request
+from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.services.service_process import ServiceProcess
 
 _MAX_SHOWN_CHARACTERS = 160
@@ -85,7 +85,7 @@ class _Session:
         with server.process.entered():
             self._socket = _open_socket(server.data, 0, self._on_response)
 
-    def parse(self, data: bytes) -> Request | None:
+    def parse(self, data: bytes) -> ServiceRequest | None:
         self._unparsed += data
         commands = list(iter(partial(_pop_command, self._unparsed), None))
         if not commands:
@@ -93,7 +93,7 @@ class _Session:
         shown = [command for command in commands if command[0].upper() not in _HANDSHAKE]
         description = _shorten("; ".join(" ".join(map(_format_argument, command[:12])) for command in shown[:12]))
         writes = any(command[0].upper() not in _READS for command in shown)
-        return Request(description, writes, partial(self._execute, commands))
+        return ServiceRequest(description, writes, partial(self._execute, commands))
 
     def close(self) -> None:
         self._is_closed = True

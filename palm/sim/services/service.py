@@ -21,7 +21,7 @@ LOOPBACK = "127.0.0.1"
 DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379, "postgresql": 5432, "smtp": 25}
 
 
-class Request(NamedTuple):
+class ServiceRequest(NamedTuple):
     """A complete request from a client to a simulated service.
 
     Attributes:
@@ -62,7 +62,7 @@ class Client(Protocol):
 class Session(Protocol):
     """The service's end of one connection."""
 
-    def parse(self, data: bytes) -> Request | None:
+    def parse(self, data: bytes) -> ServiceRequest | None:
         """Consume bytes from the client, and return the request if it is now complete, or otherwise None."""
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from email.message import EmailMessage
 from functools import partial
 from typing import Any
 
-from palm.sim.services.service import Client, Request
+from palm.sim.services.service import Client, ServiceRequest
 
 _IN_MEMORY = "django.core.mail.backends.locmem.EmailBackend"
 _REPLIES = {
@@ -58,7 +58,7 @@ class SmtpSession:
         self._is_in_data = False
         client.reply(b"220 mail ESMTP\r\n")
 
-    def parse(self, data: bytes) -> Request | None:
+    def parse(self, data: bytes) -> ServiceRequest | None:
         self._unparsed += data
         if not self._unparsed.endswith(b"\r\n.\r\n" if self._is_in_data else b"\r\n"):
             return None
@@ -68,21 +68,25 @@ class SmtpSession:
     def close(self) -> None:
         """Do nothing. A message that was not completed is discarded."""
 
-    def _command(self, line: bytes) -> Request:
+    def _command(self, line: bytes) -> ServiceRequest:
         verb = line.strip().partition(b" ")[0].upper()
         self._is_in_data = verb == b"DATA"
         if verb == b"MAIL":
             self._recipients = []
         elif verb == b"RCPT":
             self._recipients.append(line.partition(b"<")[2].rpartition(b">")[0].decode(errors="replace"))
-        return Request("", False, partial(self._client.reply, _REPLIES.get(verb, b"502 not implemented") + b"\r\n", ""))
+        return ServiceRequest(
+            "", False, partial(self._client.reply, _REPLIES.get(verb, b"502 not implemented") + b"\r\n", "")
+        )
 
-    def _message(self, text: bytes) -> Request:
+    def _message(self, text: bytes) -> ServiceRequest:
         self._is_in_data = False
         content = re.sub(rb"(?m)^\.", b"", text.removesuffix(b".\r\n")).replace(b"\r\n", b"\n")
         message = message_from_bytes(content, policy=policy.default)
         message["X-RcptTo"] = recipients = ", ".join(self._recipients)
-        return Request(f"mail to {recipients}: {message['Subject'] or ''}", True, partial(self._deliver, message))
+        return ServiceRequest(
+            f"mail to {recipients}: {message['Subject'] or ''}", True, partial(self._deliver, message)
+        )
 
     def _deliver(self, message: EmailMessage) -> None:
         self._outbox.append(message)

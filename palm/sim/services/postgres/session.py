@@ -11,7 +11,7 @@ from palm.sim.services.postgres import sql
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_message
-from palm.sim.services.service import Client, Request
+from palm.sim.services.service import Client, ServiceRequest
 from palm.sim.user_code.effects import Statement
 
 _MAX_SHOWN_CHARACTERS = 300
@@ -45,14 +45,14 @@ class Session:
         self._messages: list[Message] = []
         self._prepared: dict[bytes, bytes] = {}
 
-    def parse(self, data: bytes) -> Request | None:
+    def parse(self, data: bytes) -> ServiceRequest | None:
         self._unparsed += data
         if not self._has_started:
             opening = pop_message(self._unparsed, has_kind=False)
-            return None if opening is None else Request("", False, partial(self._open, opening))
+            return None if opening is None else ServiceRequest("", False, partial(self._open, opening))
         self._messages += iter(partial(pop_message, self._unparsed), None)
         if self._messages and self._messages[-1].kind == b"X":  # Terminate
-            return Request("", False, self._terminate)
+            return ServiceRequest("", False, self._terminate)
         ends = [index for index, message in enumerate(self._messages, 1) if message.kind in _AWAITS_REPLY]
         if not ends:
             return None
@@ -67,7 +67,7 @@ class Session:
                 f"{description[: _MAX_SHOWN_CHARACTERS // 2]} ... {description[-_MAX_SHOWN_CHARACTERS // 2 :]}"
             )
         execute = partial(self._backend.submit, Batch([*map(_rewrite, messages)], description))
-        return Request(description, writes, execute, statements, self._backend.is_in_transaction)
+        return ServiceRequest(description, writes, execute, statements, self._backend.is_in_transaction)
 
     def close(self) -> None:
         self._backend.close()
