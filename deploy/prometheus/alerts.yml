@@ -96,6 +96,18 @@ groups:
           summary: A job to {{ $labels.route }} has made no progress for {{ $value | humanizeDuration }}.
           description: "`palm why` shows the cause."
 
+      # A stream that is catching up does not fire, nor does a quiet one whose windows have all closed. One that has no
+      # watermark yet does. Exclude the jobs that you stop on purpose, and those that read files for longer than this.
+      - alert: PalmWatermarkStalled
+        expr: |
+          max by (name, stage, position) (palm_stream_pending) == 1
+          unless max by (name, stage, position) (changes(palm_stream_watermark_seconds[5m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The watermark of {{ $labels.stage }} in the job {{ $labels.name }} has stalled, and results are waiting for it.
+          description: "`palm jobs show` gives the job's owner, and the source or partition that holds the watermark back."
+
       - alert: PalmBacklogGrowing
         expr: max by (server) (palm_backlog_messages > 1000 and deriv(palm_backlog_messages[10m]) > 0)
         for: 30m

@@ -228,3 +228,27 @@ tests:
       - expr: *firing
         eval_time: 25m
         exp_samples: []
+
+  - name: a watermark stalls or never appears, unlike those of a stream that catches up and of a quiet one
+    interval: 1m
+    input_series:
+      - *registry_up
+      - { series: 'palm_stream_pending{name="stalls",stage="s.f",position="0"}', values: 1x60 }
+      - { series: 'palm_stream_watermark_seconds{name="stalls",stage="s.f",position="0"}', values: 0+60x10 600x29 3000+60x20 }
+      - { series: 'palm_stream_pending{name="never",stage="s.f",position="0"}', values: 0x19 1x40 }
+      - { series: 'palm_stream_pending{name="catches up",stage="s.f",position="0"}', values: 1x60 }
+      - { series: 'palm_stream_watermark_seconds{name="catches up",stage="s.f",position="0"}', values: -90000+600x60 }
+      - { series: 'palm_stream_pending{name="quiet",stage="s.f",position="0"}', values: 0x60 }
+      - { series: 'palm_stream_watermark_seconds{name="quiet",stage="s.f",position="0"}', values: 60x60 }
+    promql_expr_test:
+      - expr: &firing_streams count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing_streams
+        eval_time: 32m
+        exp_samples:
+          - { labels: '{alertname="PalmWatermarkStalled",name="stalls"}', value: 1 }
+      - expr: *firing_streams
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="PalmWatermarkStalled",name="never"}', value: 1 }

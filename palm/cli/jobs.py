@@ -31,7 +31,7 @@ def add_arguments(parser: CommandParser) -> None:
     actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|reset-watermark|delete")
     for action_name, action, summary in (
         ("ls", _list, "list the jobs with their states and counts (the default)"),
-        ("show", _show, "show a job's source, route, sinks, counts and first failures"),
+        ("show", _show, "show a job's source, route, sinks, counts, owner, watermarks and first failures"),
         ("failures", _failures, "print every failed message with its error, one per line"),
         ("outcomes", _outcomes, "print the outcome of every message as JSON, one per line"),
         ("retry", _retry, "queue a job's failed messages, which the running job or its next run sends again"),
@@ -100,11 +100,14 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
 
 
 def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    from palm.cli.job_status import status_fields  # imported late to keep `--help` fast
+
     job = jobs.info(args.name)
+    status = jobs.statuses([job])[job.name]
     failures = list(islice(jobs.located_failures(job), MAX_LISTED_FAILURES if args.json else 10))
     if args.json:
         entries = [failure_entry(outcome) | origin_entry(record) for outcome, record in failures]
-        print(json.dumps(_entry(job) | {"failures": entries}))
+        print(json.dumps(_entry(job) | status.as_dict() | {"failures": entries}))
         return
     fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
     fields["results"] = job.failed_results and f"{fields.pop('failed_results'):,} failed"
@@ -112,7 +115,8 @@ def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
     if job.share_done is not None:
         fields.pop("share_done", None)
         fields["done"] = f"{_percent(job)} of the input"
-    for key, value in [*fields.items(), *(("failure", failure_line(*failure)) for failure in failures)]:
+    failure_fields = [("failure", failure_line(*failure)) for failure in failures]
+    for key, value in [*fields.items(), *status_fields(job, status), *failure_fields]:
         if value:
             print_text(f"{key:>10}  {one_line(value)}")
 

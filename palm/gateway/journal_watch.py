@@ -10,6 +10,7 @@ from typing import Any, Collection, Mapping, NamedTuple, Sequence
 from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.named_jobs.jobs import JobInfo, NamedJobs
+from palm.named_jobs.status import JobStatus
 from palm.runtime.client.route_text import route_text
 from palm.tasks import counts, explanations, workers
 from palm.tasks.counts import Backlog, ErrorGroup
@@ -49,6 +50,8 @@ class JournalView(NamedTuple):
     error: str = ""
     last_failures: Mapping[str, float] | None = None
     """When a task of each server last failed, in Unix time. It is None until the journal has been read."""
+    job_statuses: Mapping[str, JobStatus] = {}
+    """The status of each unfinished named job, by its name."""
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
@@ -65,7 +68,7 @@ class JournalView(NamedTuple):
             "task_error_count": len(self.error_groups),
             "paused_tasks": self.paused,
             "schedules": [asdict(one) | {"missing_function": missing.get(one.name)} for one in self.schedules],
-            "named_jobs": list(map(_job, jobs[:MAX_JOBS])),
+            "named_jobs": [_job(job, self.job_statuses.get(job.name, JobStatus())) for job in jobs[:MAX_JOBS]],
             "named_job_count": len(jobs),
             "running_named_job_count": sum(job.state == "running" for job in jobs),
         }
@@ -100,18 +103,21 @@ class JournalWatch:
                 backlogs, failed = counts.backlogs(table), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
                 failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
                 groups = self._view.error_groups if failures == self._failures else counts.error_groups(table)
+                named_jobs = NamedJobs(journal, table.namespace)
+                jobs = named_jobs.list()
                 self._view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
                     failed,
                     Schedules(journal, table.namespace).all(),
-                    NamedJobs(journal, table.namespace).list(),
+                    jobs,
                     groups,
                     table.paused(),
                     workers.functions(table),
                     counts.backlogs_by_name(table),
                     explanations.holders(table),
                     last_failures=self._last_failures(),
+                    job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
                 self._failures = failures
                 read_s = time.monotonic() - started_at
@@ -139,7 +145,7 @@ def _task(info: TaskInfo) -> dict[str, Any]:
     return task | {"error": task["error"] or "", "tries": task["tries"][-MAX_TRIES:], "is_cancelled": info.is_cancelled}
 
 
-def _job(job: JobInfo) -> dict[str, Any]:
+def _job(job: JobInfo, status: JobStatus) -> dict[str, Any]:
     ledger = job.ledger
     return {
         "name": job.name,
@@ -152,4 +158,5 @@ def _job(job: JobInfo) -> dict[str, Any]:
         "sent": ledger.sent,
         "delivered": ledger.delivered,
         "failed": ledger.failed + ledger.expired + ledger.dead_lettered + job.failed_results,
+        **status.as_dict(),
     } | ({} if job.share_done is None else {"share_done": job.share_done})

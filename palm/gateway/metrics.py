@@ -36,6 +36,15 @@ ROUTE_METRICS = {
 }
 """The metric name and help text for each field of `RouteCounts`."""
 
+STAGE_METRICS = {
+    "watermark": ("palm_stream_watermark_seconds", "Event time up to which windows have closed and timers have fired"),
+    "delay_s": ("palm_stream_watermark_delay_seconds", "How far the watermark is behind the clock"),
+    "waiting": ("palm_stream_waiting_events", "Events that a timed stage holds until the watermark passes them"),
+    "late": ("palm_stream_late_events", "Late events that have not been replayed"),
+    "is_pending": ("palm_stream_pending", "Whether any window, event or timer waits for the watermark"),
+}
+"""The metric name and help text for fields of `StageStatus`."""
+
 Samples = Iterable[tuple[str, float]]
 """The samples of one metric. Each sample is a pair of a label string (formatted by `_labels`) and a value."""
 
@@ -53,6 +62,7 @@ def exposition(observation: Observation, totals: ClusterTotals, journal: Journal
         *_function_metrics(totals),
         *_route_metrics(observation, totals),
         *_task_metrics(journal, totals),
+        *_stream_metrics(journal),
     ]
     return "".join(f"{line}\n" for line in lines)
 
@@ -183,6 +193,21 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
     if (times := journal.last_failures) is not None:
         failures = [(_labels(server=server), times.get(server, 0)) for server in sorted({*backlogs, *times})]
         yield from _family("palm_task_last_failure_timestamp_seconds", "gauge", "When a task last failed", failures)
+
+
+def _stream_metrics(journal: JournalView) -> Iterator[str]:
+    """The job's name is in the label `name`, because Prometheus uses `job` for the target that it scrapes."""
+    stages, owners = {}, []
+    for name, (owner, own_stages) in journal.job_statuses.items():
+        if owner is not None:
+            owners.append((_labels(name=name, host=owner.host, pid=str(owner.pid), client=owner.client), 1))
+        for stage in own_stages:
+            stages[_labels(name=name, stage=stage.stage, position=str(stage.position))] = stage
+    yield from _family("palm_named_job_owner", "gauge", "The process that runs a named job", owners)
+    for field, (metric, help_text) in STAGE_METRICS.items():
+        values = {labels: getattr(stage, field) for labels, stage in stages.items()}
+        known = [(labels, float(value)) for labels, value in values.items() if value is not None]
+        yield from _family(metric, "gauge", help_text, known)
 
 
 def _route_labels(route: str) -> str:

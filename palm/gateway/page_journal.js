@@ -9,10 +9,20 @@ const MAX_FOUND_TASKS = 1000;  // the limit of GET /tasks
 const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
+// An event time need not be a Unix time, so only one between the years 1990 and 3000 is shown as a date.
+const eventTime = at => at >= 631152000 && at < 32503680000 ? dateTime(at) : number(at, 1);
+
+const streamStageView = stage => h("p.note", `${stage.stage}: `,
+  stage.watermark === null ? "no watermark yet" : `watermark ${eventTime(stage.watermark)} (${duration(stage.delay_s)} behind)`,
+  `, ${stage.is_waiting_exact ? "" : "at least "}${number(stage.waiting)} waiting, `,
+  h(`span.${stage.late ? "bad" : ""}`, `${number(stage.late)} late`), stage.holdup && ` · ${stage.holdup}`);
+
 function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_named_job_count: running}) {
   const rows = visibleRows("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
     h("td", h("b", job.name), h("span.note", ` · ${job.source} → ${arrows(job.route)}`),
-      job.share_done !== undefined && h("span.note", ` · ${Math.floor(100 * job.share_done)}% of the input done`), job.error && h("p.note.bad", job.error)),
+      job.share_done !== undefined && h("span.note", ` · ${Math.floor(100 * job.share_done)}% of the input done`),
+      job.owner && h("p.note", `run by process ${job.owner.pid} on ${job.owner.host} (client ${job.owner.client})`),
+      (job.stages ?? []).map(streamStageView), job.error && h("p.note.bad", job.error)),
     h("td.number.wide", number(job.sent)), countCell(job.delivered), countCell(job.failed, job.failed),
     h("td.number.wide", dateTime(job.created_at)), h("td.number.wide", dateTime(job.updated_at))));
   const columns = {state: "", job: "", read: "number.wide", delivered: "number", failed: "number", started: "number.wide", "last commit": "number.wide"};

@@ -38,6 +38,7 @@ from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
 REDUCTION_STAGE, DIRECT_STAGE, HOLDER_STAGE, OFFSETS_STAGE = -105, -106, -107, -108
+OWNER_STAGE, WAITING_STAGE = -109, -112
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job. `palm.named_jobs.incremental` has -110 and -111, and
 `palm.connectors.files.folder_records` has -120.

@@ -23,6 +23,7 @@ from palm.named_jobs.job_types import DIRECT_STAGE, HOLDER_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.source_records import records_of
+from palm.named_jobs.status import JobStatus, load_statuses
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
@@ -293,6 +294,11 @@ class NamedJobs:
                 [self._namespace, self._journal.now() - 3 * HEARTBEAT_INTERVAL_S],
             )
         return [(name, reason.decode()) for name, reason in sorted(rows)]
+
+    def statuses(self, jobs: Sequence[JobInfo]) -> dict[str, JobStatus]:
+        """Internal: return the owner and the watermarks of each of these jobs, by its name."""
+        with self._transaction(read_only=True) as tx:
+            return load_statuses(tx, self._namespace, jobs, self._journal.now())
 
     def stream_of(self, job: JobInfo) -> StreamState:
         """Internal: like `stream`, but without reading the journal."""

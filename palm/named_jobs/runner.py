@@ -27,6 +27,7 @@ from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
 from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
+from palm.named_jobs.owner import save_owner
 from palm.named_jobs.progress import JobStopped
 from palm.named_jobs.pruning import prune
 from palm.named_jobs.reader import Reader
@@ -37,6 +38,7 @@ from palm.named_jobs.sender import JobClient, SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.standby import Standby
+from palm.named_jobs.status import forget_status
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.named_jobs.waiting_results import WaitingResults
@@ -218,6 +220,7 @@ class NamedJobRunner:
         shared.journal.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
         tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, MERGE_STAGE])
+        save_owner(tx, job.id, owner, self._core)
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
@@ -311,6 +314,7 @@ class NamedJobRunner:
 
     def _record_finish(self, claim: Claim, tx: Transaction) -> JobInfo:
         _record_end(claim, "finished", "", tx)
+        forget_status(tx, claim.job.id)
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         assert job is not None, "the job has just been updated"
         if self._is_incremental and job.state == "finished":

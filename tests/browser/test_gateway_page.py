@@ -32,6 +32,7 @@ from palm.wire.client_record import ClientRecord, JobRecord
 from tests.browser.conftest import listening
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx, plain_server
+from tests.support import behind_stream
 from tests.support.cluster import Cluster, cluster
 from tests.support.examples import sampled
 
@@ -289,6 +290,17 @@ def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, 
         with pytest.raises(JobCancelled):
             list(results)
     assert shown.evaluate("window.pwned") is None
+
+
+def test_page_shows_that_a_stream_is_behind(opened: Open, tmp_path: Path) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made:
+        made.serve(script=f"{behind_stream.__file__}:Sorter")
+        owner = made.start(journal, "100", script=behind_stream.__file__)
+        row = opened(gateway(made, "--journal", journal).url).locator("#named-jobs tr", has_text=behind_stream.NAME)
+        stage = re.compile(r"sorter.keep: watermark .* h behind\), 11 waiting, 1 late")
+        expect(row).to_contain_text(stage, timeout=60_000)
+        expect(row).to_contain_text(f"run by process {owner.pid} on ")
 
 
 def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Open, tmp_path: Path) -> None:

@@ -30,6 +30,7 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.concurrency import Concurrency
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
+from palm.named_jobs.streams.late_events import LateEventLog
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
 from palm.named_jobs.streams.tables import write_of
@@ -98,6 +99,7 @@ class StreamSender:
         descriptions: dict[int, Description] = {}
         self._stages = _stages_of(job, kinds, descriptions)
         self._concurrency = Concurrency(job, [stage.index for stage in self._stages], descriptions)
+        self._late_events = LateEventLog(job.name)
         self._watermarked = {stage: BatchSize() for stage in self._stages if isinstance(stage, WatermarkedStage)}
         self._windows = [stage for stage in self._stages if isinstance(stage, WindowedStage)]
         self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
@@ -367,6 +369,7 @@ class StreamSender:
                 errors.setdefault(event.sequence, event.error)
             elif event.stage < self._timed_from:  # a later one is reported from its row, which a retry deletes
                 emitted.append((event.id, event.error))
+        self._late_events.log_first(set_aside)
         endings: Sequence[Ending] = results.payloads
         ranks: dict[Any, Any]
         if errors or results.sequences != sequences:

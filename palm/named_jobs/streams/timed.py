@@ -43,11 +43,11 @@ from palm.named_jobs.streams.stages import (
     seconds_text,
 )
 from palm.named_jobs.streams.steps import EVENT, RETRY, TIMER, Entry, Page, Position, StepSender
-from palm.named_jobs.streams.tables import TIMED_STATE, TIMERS, StateTable, Write
+from palm.named_jobs.streams.tables import AGENDA_STAGE, TIMED_STATE, TIMERS, StateTable, Write
+from palm.named_jobs.streams.waiting_count import WaitingCount
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.wire.streams import NO_TIMER, Description, KeyState
 
-AGENDA_STAGE = -1000
 END_OF_TIME = NO_TIMER - 1
 
 MAX_CLOCK_LAG_US = US_PER_S
@@ -60,6 +60,7 @@ _SUMMARY_KEY = (NO_TIMER, b"")
 _pack_order = struct.Struct(">cHQQ").pack
 _decode_entry = msgspec.msgpack.Decoder(Entry).decode
 _position_of = attrgetter("time_us", "order")
+_id_of = attrgetter("id")
 
 
 class _Summary(msgspec.Struct):
@@ -95,6 +96,8 @@ class TimedStage(WatermarkedStage):
         stored = job.read(lambda tx: self._agenda.get(tx, _SUMMARY_KEY))
         self._summary = _Summary(**unpack(stored)) if stored else _Summary()
         job.read(partial(self._server.check_shape, TIMERS, earlier=NO_WINDOW))
+        self._waiting = job.read(partial(WaitingCount, job.id, index))
+        job.outcome_queue.record(Progress(write=self._waiting.add(0)))
         self._sweep()
 
     def process(self, events: Events, changes: Changes) -> Events:
@@ -298,6 +301,8 @@ class TimedStage(WatermarkedStage):
         changes.size_bytes += sum(len(entry.payload) for entry in taken)
         changes.writes.append(partial(self._server.table.save, rows=states))
         changes.writes.append(partial(self._agenda.save, rows=[(*at, value) for at, value in agenda.items()]))
+        if change := sum(map(bool, agenda.values())) - sum(map(bool, map(_id_of, taken))):
+            changes.writes.append(self._waiting.add(change))
 
     def _report_failures(self, page: Page, events: Events | None, changes: Changes) -> None:
         failed = Events()

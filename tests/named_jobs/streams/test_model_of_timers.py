@@ -17,6 +17,9 @@ import pytest
 import palm
 from palm import Record, RecordBatch
 from palm.errors import LateEvent
+from palm.named_jobs.streams.tables import AGENDA_STAGE, StateTable
+from palm.named_jobs.streams.waiting_count import load_waiting
+from palm.wire.streams import NO_TIMER
 from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -179,8 +182,18 @@ def generate_events(rng: Random, partition_count: int) -> list[dict]:
     ]
 
 
+def check_waiting_count(supervisor: Supervisor) -> None:
+    """The count that an operator sees equals the number of stored events after every commit."""
+    with supervisor.sim.journal.transaction(read_only=True) as tx:
+        query = "SELECT job, stage, owner FROM palm_stream_stages JOIN palm_jobs ON job = id WHERE shape = 'timers'"
+        for job, stage, owner in tx.execute(query):
+            rows = StateTable(job, AGENDA_STAGE - stage).page(tx, 10_000, until=NO_TIMER - 1)
+            assert load_waiting(tx, job, stage, owner).events == sum(bool(value) for _, _, value in rows)
+
+
 def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:
     def is_at_rest() -> bool:
+        check_waiting_count(supervisor)
         if not supervisor.is_at_rest(min(topic.offered, len(topic.events))):
             return False
         states = dict(supervisor.jobs.stream("job").states(returns=dict))

@@ -1,0 +1,106 @@
+"""What an operator sees of a stream in the simulator: its owner, watermarks, and waiting and late events."""
+
+import asyncio
+from math import inf
+
+import pytest
+
+from palm import Window, WindowedServer
+from palm.named_jobs.status import JobStatus
+from palm.named_jobs.streams import waiting_count
+from palm.testing import Simulation, simulate
+from tests.support.behind_stream import LATE_S, START, Seconds, Sorter
+
+
+class Minutes(WindowedServer):
+    window = Window(60)
+
+    def time(self, at: int) -> int:
+        return at
+
+    def newest(self, first: int, second: int) -> int:
+        return max(first, second)
+
+
+def start(sim: Simulation, count: int, route: str | list[str]) -> asyncio.Task:
+    client = sim.async_client()
+
+    async def create() -> asyncio.Task:
+        return asyncio.create_task(client.run("job", Seconds(count), route))
+
+    task = sim.complete(create())
+    sim.run(3)
+    return task
+
+
+def status_in(sim: Simulation) -> JobStatus:
+    jobs = sim.client().named_jobs
+    return jobs.statuses(jobs.list())["job"]
+
+
+def test_each_stage_shows_its_watermark_delay_and_events():
+    with simulate(Sorter, name="sorter") as sim:
+        sim.serve(Minutes, name="minutes")
+        start(sim, 100, ["sorter.keep", "minutes.newest"])
+        sim.run(START + 100 - sim.journal.now())
+        timed, windowed = status_in(sim).stages
+        assert (timed.stage, timed.watermark, timed.waiting, timed.late) == ("sorter.keep", START + 89, LATE_S + 1, 1)
+        assert (windowed.position, windowed.watermark, windowed.waiting, windowed.late) == (1, START + 88, 0, 0)
+        assert timed.is_pending and windowed.is_pending
+        assert timed.delay_s == pytest.approx(sim.journal.now() - timed.watermark, abs=0.01)
+        sim.run(30)
+        assert status_in(sim).stages[0].delay_s == pytest.approx(timed.delay_s + 30, abs=0.1)
+
+
+def test_quiet_stream_whose_windows_have_closed_has_nothing_pending():
+    class Idle(Minutes):
+        window = Window(60, idle=1)
+
+    with simulate(Idle, name="minutes") as sim:
+        start(sim, 5, "minutes.newest")
+        [stage] = status_in(sim).stages
+        assert not stage.is_pending
+
+
+def test_finished_job_has_no_owner_and_no_delay():
+    with simulate(Sorter, name="sorter") as sim:
+        sim.client().run("job", [START, START - 100], "sorter.keep")
+        owner, [stage] = status_in(sim)
+        assert (owner, stage.delay_s, stage.waiting, stage.late, stage.is_pending) == (None, None, 0, 1, False)
+
+
+def test_owner_is_the_process_that_has_taken_over():
+    with simulate(Sorter, name="sorter") as sim:
+        start(sim, 5, "sorter.keep")
+        start(sim, 5, "sorter.keep")
+        assert status_in(sim).owner.client == "client-1"
+
+
+def test_waiting_events_are_not_scanned_unless_an_older_release_has_claimed_the_job(monkeypatch):
+    class SortsAll(Sorter):
+        late = inf
+
+    monkeypatch.setattr(waiting_count, "MAX_SCANNED_ROWS", 10)
+    with simulate(SortsAll, name="sorter") as sim:
+        start(sim, 50, "sorter.keep")
+        [stage] = status_in(sim).stages
+        assert (stage.watermark, stage.waiting, stage.is_waiting_exact) == (None, 50, True)
+
+        with sim.journal.transaction() as tx:
+            tx.execute("UPDATE palm_jobs SET owner = 'older'")
+        owner, [stage] = status_in(sim)
+        assert (owner, stage.waiting, stage.is_waiting_exact) == (None, 10, False)
+
+        start(sim, 50, "sorter.keep")
+        [stage] = status_in(sim).stages
+        assert (stage.waiting, stage.is_waiting_exact) == (50, True)
+
+
+@pytest.mark.parametrize(("server", "function"), [(Sorter, "keep"), (Minutes, "newest")])
+def test_only_the_first_late_event_is_logged_with_its_remedy(server, function, caplog):
+    with simulate(server, name="stage") as sim:
+        run = sim.client().run("my job", [1000, *range(40)], f"stage.{function}")
+        assert run.stream.late == 40
+    [text] = [message for message in caplog.messages if "late" in message]
+    assert "with time 0 reached stage." in text and "raise `late` or `idle`" in text
+    assert "`palm jobs retry 'my job' --late`" in text
