@@ -91,3 +91,9 @@ def test_write_at_the_end_of_a_with_block_is_unreached_and_the_advice_keeps_the_
 def test_branch_without_a_write_is_a_note(check_act):
     report = check_act("code: str", "if code.endswith('!'):\n    return True")
     assert (report["checked"], [line["code"] for line in report["notes"]["act"]]) == (["act"], ["return True"])
+
+
+@pytest.mark.parametrize("arguments", [long([], id="check"), pytest.param(["--replay", "0"], id="replay")])
+def test_reason_names_the_exception_if_every_call_raises(check_act, arguments):
+    report = check_act("code: str", "raise KeyError('no such code')", "--call", "act", '{"code": "x"}', *arguments)
+    assert report["not_checked"]["act"].startswith("every call raised, such as KeyError: 'no such code'")

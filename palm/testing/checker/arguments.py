@@ -158,7 +158,7 @@ def rivals(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool])
 def _other_values(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool]) -> Iterator[tuple[Path, Any]]:
     for path, leaf in varied_leaves(call):
         others = [match.written for match in _matches(path, leaf, known) if match.value != leaf]
-        valid = ((path, value) for value in (*others[:1], *_neighbours(leaf)) if is_valid(call.replaced(path, value)))
+        valid = ((path, value) for value in (*others[:1], *neighbours(leaf)) if is_valid(call.replaced(path, value)))
         yield from islice(valid, 1)
 
 
@@ -176,7 +176,7 @@ def nth_after(value: Any, distance: int) -> Any:
     return chr(start + (ord(value[:1] or "a") - start + distance) % 26) + value[1:]
 
 
-def _neighbours(value: Any) -> list[Any]:
+def neighbours(value: Any) -> list[Any]:
     """Return other values of the same form, of which a range or a pattern is likely to allow one."""
     if isinstance(value, str):
         return [nth_after(value, 1), value[:-1] + nth_after(value[-1:], 1)]

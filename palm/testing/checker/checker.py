@@ -188,8 +188,10 @@ class Checker:
             return gaps[0]
         if workloads is None:
             is_finished = self._found.is_complete
-            if oracles and all(function not in oracle.succeeding for oracle in oracles):
-                return "every call raised"
+            answers = [answer for oracle in oracles for answer in oracle.serial_answers]
+            own_answers = [answer for answer in answers if answer.call.function == function]
+            if own_answers and all(answer.error for answer in own_answers):
+                return own_answers[0].as_reason
         else:
             cases = workloads.cases_of(function)
             if all(case.has_failed for case in cases):

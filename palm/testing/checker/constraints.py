@@ -9,11 +9,11 @@ from contextlib import suppress
 from operator import ge, gt, le, lt
 from random import Random
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from palm.testing.checker.calls import REFERENCE
+from palm.testing.checker.calls import REFERENCE, Path
 
 MAX_DEPTH = 3
 """How deep in a payload optional fields are filled in. A type can contain itself."""
@@ -36,23 +36,74 @@ _BOUNDS = {"minimum": ge, "exclusiveMinimum": gt, "maximum": le, "exclusiveMaxim
 Schema = Mapping[str, Any]
 
 
+class DictArgument(NamedTuple):
+    """A dict in a payload whose keys are data, unlike a record's. `allowed_keys` are those of a `Literal` or enum."""
+
+    path: Path
+    items: dict[str, Any]
+    allowed_keys: list[Any]
+
+    @property
+    def first_key(self) -> str:
+        return next(iter(self.items))
+
+
 def alternatives(hint: Any, value: Any = None) -> list[Any]:
     """Return the JSON values that differ from `value` in one choice that its type offers. Without a value, the first is
     the simplest. Each library that can describe the type adds its own, and a validator may still reject them.
     """
-    describers: list[Callable[[Any], Schema]] = [msgspec.json.schema]
-    if pydantic := sys.modules.get("pydantic"):
-        describers.insert(0, lambda hint: pydantic.TypeAdapter(hint).json_schema())
     values: list[Any] = []
-    for describe in describers:
+    for describe in _describers():
         with suppress(Exception):  # each library has its own errors for unknown types, and a type can be recursive
             schema = describe(hint)
             values += _alternatives(schema, schema.get("$defs", {}), value, MAX_DEPTH)
     return values
 
 
+def dicts_in(hint: Any, value: Any, path: Path) -> list[DictArgument]:
+    """Return the non-empty dicts in a JSON value of a type, outermost first. `path` leads to the value."""
+    found: dict[Path, DictArgument] = {}
+    for describe in _describers():
+        with suppress(Exception):  # each library has its own errors for unknown types
+            schema = describe(hint)
+            for argument in _dicts_in(schema, schema.get("$defs", {}), value, path):
+                found.setdefault(argument.path, argument)
+    return list(found.values())
+
+
+def _describers() -> list[Callable[[Any], Schema]]:
+    describers: list[Callable[[Any], Schema]] = [msgspec.json.schema]
+    if pydantic := sys.modules.get("pydantic"):
+        describers.insert(0, lambda hint: pydantic.TypeAdapter(hint).json_schema())
+    return describers
+
+
+def _resolved(schema: Schema, definitions: Schema) -> Schema:
+    if "$ref" not in schema:
+        return schema
+    definition: Schema = definitions[schema["$ref"].rpartition("/")[2]]
+    return definition
+
+
+def _dicts_in(schema: Schema, definitions: Schema, value: Any, path: Path) -> Iterator[DictArgument]:
+    schema = _resolved(schema, definitions)
+    for choice in schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf") or ():
+        yield from _dicts_in(choice, definitions, value, path)
+    if isinstance(value, list) and value and schema.get("items"):
+        yield from _dicts_in(schema["items"], definitions, value[0], (*path, 0))
+    if not isinstance(value, dict) or not value or REFERENCE in value or schema.get("type") != "object":
+        return
+    if "properties" not in schema:
+        key_schema = _resolved(schema.get("propertyNames", {}), definitions)
+        yield DictArgument(path, value, key_schema.get("enum", []))
+    for key, item in value.items():
+        item_schema = schema.get("properties", {}).get(key, schema.get("additionalProperties"))
+        if isinstance(item_schema, dict):
+            yield from _dicts_in(item_schema, definitions, item, (*path, key))
+
+
 def _alternatives(schema: Schema, definitions: Schema, value: Any, depth: int) -> Iterator[Any]:
-    schema = definitions[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+    schema = _resolved(schema, definitions)
     if value is None:
         yield (value := _value_of(schema, definitions))
     choices = schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf") or ()
@@ -79,7 +130,7 @@ def find_simplest(strategy: Any, is_wanted: Callable[[Any], bool]) -> Any:
 
 
 def _value_of(schema: Schema, definitions: Schema) -> Any:
-    schema = definitions[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
+    schema = _resolved(schema, definitions)
     if given := [schema["const"]] if "const" in schema else schema.get("enum") or schema.get("examples"):
         return given[0]
     if choices := schema.get("anyOf") or schema.get("oneOf") or schema.get("allOf"):

@@ -87,7 +87,7 @@ class Oracle:
         self._plain = self._add_orders(is_traced=is_first, is_settling=False)
         self.reference = self._plain[0].run.timeline
         """A run without faults, which shows what an interrupted function would have done next."""
-        self.succeeding = {one.call.function for trial in self._plain for one in trial.answers if not one.error}
+        self.serial_answers = [answer for trial in self._plain for answer in trial.answers]
         self._executions = [execution for trial in self._plain for execution in trial.executions]
         self._effects = [step for trial in self._plain for step in trial.effects]
         self._unstudied = sources_in(self._effects, self._plain[0].redis_urls)

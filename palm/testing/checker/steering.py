@@ -37,7 +37,7 @@ def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
     payloads = (one for one in chain(*zip_longest(*groups)) if one is not None)
     yield from (with_plausible_texts(subject, Call.of(call.function, one)) for one in payloads)
     for path, leaf in leaves(payload):
-        yield from (call.replaced(path, one) for one in _compared_with(leaf, trial) if type(one) is type(leaf) is str)
+        yield from (call.replaced(path, one) for one in compared_with(leaf, trial) if type(one) is type(leaf) is str)
 
 
 def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough: bool) -> Iterator[list[Call]]:
@@ -48,16 +48,21 @@ def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough
     """
     used = " ".join(f"{step.description} {step.statements}" for step in trial.effects)
     read = [text for fact in state if fact.place in used for name, text in fact.fields if not _KEY.fullmatch(name)]
-    compared = [value for visits in trial.executed.values() for operands in visits.compared for value in operands]
-    others = [0, *compared, *map(json.loads, read)] if is_thorough else []
+    others = [0, *compared_values(trial), *map(json.loads, read)] if is_thorough else []
     for path, leaf in leaves(call.payload):
         if type(leaf) in (int, float) and not _KEY.fullmatch(name_of(path, "")):
-            values = _compared_with(leaf, trial) + others
+            values = compared_with(leaf, trial) + others
             numbers = (type(leaf)(one) for one in values if type(one) in (int, float) and abs(one) <= MAX_NUMBER)
             for number in [number for number in dict.fromkeys(numbers) if number != leaf][:MAX_NUMBERS]:
                 yield [call.replaced(path, number + distance) for distance in (0, 1, -1)]
 
 
-def _compared_with(value: object, trial: Trial) -> list[Any]:
+def compared_values(trial: Trial) -> list[Any]:
+    """Return the strings and numbers in all comparisons of a run."""
+    return [value for visits in trial.executed.values() for operands in visits.compared for value in operands]
+
+
+def compared_with(value: object, trial: Trial) -> list[Any]:
+    """Return the strings and numbers in those comparisons of a run that had `value` too."""
     comparisons = (operands for visits in trial.executed.values() for operands in visits.compared)
     return [other for operands in comparisons if value in operands for other in operands]

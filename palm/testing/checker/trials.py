@@ -79,6 +79,11 @@ class Answer(NamedTuple):
     def fact(self) -> Fact:
         return Fact.of(RESULT, str(self.call), {"raises": self.error} if self.error else self.value)
 
+    @property
+    def as_reason(self) -> str:
+        """Why a function is not checked, if all its calls raise as this one did."""
+        return f"every call raised, such as {self.error}: {self.value}"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
@@ -207,15 +212,17 @@ class Trials:
         """Make a run, unless it is a serial one that was made before. Raises OutOfBudget if it does not fit."""
         return (self._run_once if script.is_serial else self._run)(workload, plan, script)
 
-    def experiment(self, workload: Workload, usual: Trial) -> Trial | None:
+    def experiment(self, workload: Workload, usual: Trial, *, items: int = 1) -> Trial | None:
         """Run a call whose arguments nobody has chosen. Returns None, and keeps no evidence of the run, if it fails or
-        does far more than the `usual` one, as a loop over a large number does.
+        does far more than the `usual` one, as a loop over a large number does. A call with a longer list may do the
+        usual work for each of its `items`.
         """
-        limit = MAX_GROWTH * (max((one.instructions for one in usual.executed.values()), default=0) + 2_000)
+        growth = max(MAX_GROWTH, items)
+        limit = growth * (max((visits.instructions for visits in usual.executed.values()), default=0) + 2_000)
         trial = self.run(workload, Plan(0), Script(is_serial=True, is_traced=True, max_instructions=limit))
         is_exhausted = (
-            any(one.instructions > limit for one in trial.executed.values())
-            or len(trial.effects) > MAX_GROWTH * (len(usual.effects) + 5)
+            any(visits.instructions > limit for visits in trial.executed.values())
+            or len(trial.effects) > growth * (len(usual.effects) + 5)
             or trial.span_ns > usual.span_ns + QUICK_WAIT_S * NANOSECONDS
         )
         if is_exhausted or trial.failure:

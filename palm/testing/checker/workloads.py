@@ -19,7 +19,7 @@ from palm.errors import BadRequest
 from palm.sim.timeline.model import Step
 from palm.sim.timeline.targets import targets_of
 from palm.sim.user_code.user_files import is_user_file
-from palm.testing.checker import arguments, steering
+from palm.testing.checker import arguments, keys, lengths, steering
 from palm.testing.checker.arguments import Known, known_in
 from palm.testing.checker.calls import Call, Workload, leaves
 from palm.testing.checker.evidence import is_about_data
@@ -35,6 +35,8 @@ MAX_REPEATS = 11
 """How often a call is repeated in search of a limit, such as a quota."""
 MAX_EXPERIMENTS = 60
 """How many changed calls of one function are tried."""
+MAX_LENGTH_EXPERIMENTS = 30
+"""How many calls with longer lists are tried in addition. That is enough to find a limit in two or three states."""
 MAX_SPARE_STATES = 12
 
 _FRAMEWORK_TABLE = re.compile(
@@ -103,6 +105,7 @@ class Workloads:
         self._reached: set[Hashable] = set()
         """For each function, its paths, the arcs of the user's code, and the sets of fields that it has updated."""
         self._experiments = Counter[str]()
+        self._length_experiments = Counter[str]()
         self._spare_states: list[State] = []
         """The states that differ from others only in values, such as a status. Unreached writes may need them."""
         self._next_spares = islice(self._spare_states, MAX_SPARE_STATES)
@@ -193,6 +196,7 @@ class Workloads:
             return
         # The last variant differs in all arguments, so it shows any value that one call takes from the other.
         required = [case.rival or call, *arguments.rivals(call, case.known, self._is_valid)[-1:]]
+        required += self._key_rivals(case)
         for rival in dict.fromkeys([*required, *self._other_calls(case, set(self._trials.subject.signatures))]):
             workload = case.beside(rival)._replace(shares_instance=True)
             yield Ranked(rank, workload, False, is_optional or rival not in required)
@@ -249,11 +253,14 @@ class Workloads:
             for call in steering.with_choices(subject, parent.call, parent.trial):
                 experiment(call)
                 experiment(arguments.bound(call, parent.known, self._is_valid, kept=paths))
+            for call in keys.with_compared_keys(subject, parent.call, parent.trial):
+                experiment(call)
             for calls in steering.with_numbers(parent.call, parent.trial, base.state, is_thorough=is_uncovered):
                 group = list(filter(None, map(experiment, calls)))
                 # Two calls that each just fit a limit, such as the whole balance, must not both succeed.
                 if len({_arcs_of(case) for case in group}) > 1:
                     self.cases += [case._replace(rival=case.call) for case in group if case.changes_state][:1]
+            self._probe_lengths(parent, base, tried)
             for case in self.cases[found:]:
                 if not case.has_failed and all(case.call != other.call for other in parents):
                     parents.append(case)
@@ -266,12 +273,30 @@ class Workloads:
                 tried[call] = self._keep_if_new(Case(parent.before, call, trial, parent.known, is_steered=True), base)
         return tried.get(call)
 
+    def _probe_lengths(self, parent: Case, base: Trial, tried: dict[Call, Case]) -> None:
+        """Try longer lists in a case's call, and add the cases in which two calls each just fit a limit."""
+        function = parent.call.function
+
+        def try_call(call: Call, length: int) -> lengths.Behaviour | None:
+            has_runs_left = self._length_experiments[function] < MAX_LENGTH_EXPERIMENTS
+            if call not in tried and has_runs_left and self._is_valid(call):
+                self._length_experiments[function] += 1
+                if trial := self._trials.experiment(Workload(parent.before, (call,)), parent.trial, items=length):
+                    case = Case(parent.before, call, trial, parent.known, is_steered=True)
+                    tried[call] = self._keep_if_new(case, base)
+            return _behaviour_of(tried[call]) if call in tried else None
+
+        for call, rival in lengths.races_for_limits(parent.call, parent.trial, _behaviour_of(parent), try_call):
+            # Equal lists add nothing to a set, and lists with other items may not be valid, so both are tried.
+            for other in filter(self._is_valid, dict.fromkeys([rival, call])):
+                self.cases.append(tried.get(call, parent)._replace(rival=other))
+
     def _keep_if_new(self, case: Case, base: Trial) -> Case:
         """Compare a case with the state before it, `base`, and return it with `changes_state`."""
         call, trial = case.call, case.trial
         [answer] = trial.answers
         if answer.error:
-            self.problems.setdefault(call.function, f"every call raised, such as {answer.error}: {answer.value}")
+            self.problems.setdefault(call.function, answer.as_reason)
         for task in filter(is_task, trial.executions):
             function = task.function.removeprefix(f"{self._trials.subject.name}.")
             if task.outcome == "raised":
@@ -291,7 +316,7 @@ class Workloads:
         if path not in self._reached or (call in self._examples and all(other.call != call for other in self.cases)):
             self.cases.append(case)
         elif case.is_steered and case.changes_state:
-            rivals = [] if details <= self._reached else [call, *self._call_before(case)]
+            rivals = [] if details <= self._reached else [call, *self._call_before(case), *self._key_rivals(case)]
             self.cases += [case._replace(rival=rival) for rival in rivals]
             self._spare_states.append((*case.before, call))
         self._reached.update(details, [path])
@@ -326,8 +351,12 @@ class Workloads:
         data = _data_of(case.trial.effects)
         functions = {other.call.function for other in self.cases if data & _data_of(other.trial.effects)}
         yield from arguments.rivals(case.call, case.known, self._is_valid)
+        yield from self._key_rivals(case)
         yield from self._call_before(case) if case.is_steered else ()
         yield from self._other_calls(case, functions)
+
+    def _key_rivals(self, case: Case) -> Iterator[Call]:
+        return keys.rivals_with_other_keys(self._trials.subject, case.call, case.trial)
 
     def _other_calls(self, case: Case, functions: set[str]) -> Iterator[Call]:
         """Yield the examples of the `functions`, and generated calls of those that are not the case's own."""
@@ -344,6 +373,10 @@ class Workloads:
 def _arcs_of(case: Case) -> frozenset[Hashable]:
     own = ((code, visits) for code, visits in case.trial.executed.items() if is_user_file(code.co_filename))
     return frozenset((case.call.function, code, arc) for code, visits in own for arc in visits.arcs)
+
+
+def _behaviour_of(case: Case) -> lengths.Behaviour:
+    return lengths.Behaviour(_arcs_of(case), has_effect=case.changes_state and not case.has_failed)
 
 
 def _has_equal_arguments(call: Call) -> bool:
