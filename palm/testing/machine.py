@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 import warnings
 from collections import Counter
-from contextlib import ExitStack
-from typing import Any, Callable, ClassVar
+from contextlib import ExitStack, chdir
+from functools import cache, partial
+from typing import Any, Awaitable, Callable, ClassVar
 
 from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
+from palm.sim.user_code.filesystem.file_backups import files_restored
 from palm.testing import rules
+from palm.testing.explorer.module_state import ModuleState
+from palm.testing.explorer.runner import restored_environment
 from palm.testing.explorer.session import WeakTestWarning
-from palm.testing.simulate import Simulation, simulate
+from palm.testing.simulate import Simulation
 
 SETTLE_S = 10.0
 """The time that the test waits after a job's last result, so that every process learns that the job has ended. The wait
 is long enough for broken connections to be re-established first.
+"""
+
+FORGET_CRASHED_CALLER_S = 2 * FORGET_SILENT_CALLER_NS / NANOSECONDS + SETTLE_S
+"""How long a server may remember the calls of an instance that has crashed, and so never ended them. It looks for
+silent callers only once in each timeout, so this can take two.
 """
 
 SETTINGS = settings(
@@ -49,6 +62,8 @@ class PalmMachine(RuleBasedStateMachine):
     that each message sent is accounted for as either finished or in flight. At the end of a test, the machine undoes
     all faults, waits for every message to finish, and passes the results to the `judge` method for checking.
 
+    To give the server a database, fake services or other servers, override `palm_setup`.
+
     A message whose function raises is not a failure. If no message of any example succeeds, the test gives a
     `WeakTestWarning` with the exception.
 
@@ -59,6 +74,8 @@ class PalmMachine(RuleBasedStateMachine):
         service_s: The simulated seconds that each message takes. Defaults to 0.05.
         step_s: The simulated seconds that pass after each rule. Defaults to 0.5.
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
+        durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
+            loses its data when all its instances have crashed. Any value other than `True` is ignored.
 
     Example:
         class WordsUnderFaults(PalmMachine):
@@ -77,6 +94,7 @@ class PalmMachine(RuleBasedStateMachine):
     service_s: ClassVar[float] = 0.05
     step_s: ClassVar[float] = 0.5
     payload: ClassVar[st.SearchStrategy[Any]] = st.binary(max_size=16)
+    # `durable` is not declared, because a subclass or a mixin may use that name for a rule or for its own state.
     __outcomes: ClassVar[Counter[str]] = Counter()
     """How often each exception was raised in all the examples so far. The empty string counts the results."""
     __is_test_case = False
@@ -96,6 +114,34 @@ class PalmMachine(RuleBasedStateMachine):
     def __warn_if_all_raised(cls) -> None:
         for text, _ in [] if cls.__outcomes[""] else cls.__outcomes.most_common(1):
             warnings.warn(f"no message had a result, so none was checked: {text}", WeakTestWarning, stacklevel=2)
+
+    def palm_setup(self, sim: Simulation) -> Awaitable[None] | None:
+        """Create the server's databases and services. Override this method, which may be `async`.
+
+        It runs at the start of each example, before the server starts, and can do the same as the `--setup` function
+        of `palm check`. If you override it, each example starts from the same data:
+
+        - The working directory is `sim.folder`, which starts empty. Use relative paths for the files and SQLite
+          databases that this method creates, and absolute paths for those that it reads.
+        - `os.environ`, and the files that servers have changed elsewhere, are restored after the example.
+        - Each instance has its own globals, which are reset, as under `explore`. A global that your machine names is
+          shared with the servers and is not reset, so clear it here.
+
+        Unlike `palm check`, the machine neither redirects connections nor starts services by itself. Call
+        `sim.postgres`, `sim.redis` or `sim.http` for each service. Only the instances of `server` get faults.
+
+        Args:
+            sim: The simulation of this example, which has no servers yet.
+
+        Returns:
+            Nothing, or the coroutine of an `async` method.
+
+        Example:
+            def palm_setup(self, sim):
+                os.environ["DATABASE_URL"] = sim.postgres(setup=migrate)
+                sim.serve(Prices, name="prices")
+        """
+        return None
 
     def expected(self, payload: Any) -> bytes | None:
         """Return the result that the server should produce for a payload. Override this method to have results checked.
@@ -131,6 +177,8 @@ class PalmMachine(RuleBasedStateMachine):
         self.cuts: list[Rule] = []
         self._thawed_at = 0.0
         """The time at which the last freeze ends."""
+        self.__isolation = ExitStack()
+        """Undoes what `palm_setup` and the servers have changed outside the simulation."""
 
     # -- rules --------------------------------------------------------------------------------------------------------
 
@@ -139,11 +187,35 @@ class PalmMachine(RuleBasedStateMachine):
         """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
         name = self.route.partition(".")[0]
         kind = type(self).server
-        self.sim = simulate(kind, name=name, instances=self.instances, service_s=self.service_s, seed=seed)
-        self.sim.__enter__()
+        is_durable = inspect.getattr_static(self, "durable", False) is True
+        sim = Simulation(seed=seed, durable=is_durable)
+        start_server = partial(sim.serve, kind, name=name, instances=self.instances, service_s=self.service_s)
+        if type(self).palm_setup is PalmMachine.palm_setup:
+            # Without a set-up, the test and the servers share all globals and files, as they do in `simulate`.
+            start_server()
+            sim.__enter__()
+        else:
+            self.__start_with_setup(sim, seed, start_server)
+        self.sim = sim
         self.client = self.sim.client()
         self.client.connect()
         self.names = [f"{name}[{index}]" for index in range(self.instances)]
+
+    def __start_with_setup(self, sim: Simulation, seed: int, start_server: Callable[[], object]) -> None:
+        modules = _module_state_of(type(self))
+        sim.on_server_module = modules.watch
+        with ExitStack() as isolation, ExitStack() as on_error:
+            isolation.enter_context(restored_environment(seed))
+            isolation.enter_context(chdir(sim.folder))
+            isolation.enter_context(modules.restored())
+            isolation.enter_context(files_restored())
+            on_error.enter_context(sim)
+            if inspect.iscoroutine(pending := self.palm_setup(sim)):
+                sim.complete(pending)
+            start_server()
+            # From here on, `teardown` closes both.
+            on_error.pop_all()
+            self.__isolation = isolation.pop_all()
 
     @rule(messages=st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10)))
     def send(self, messages: list[Any]) -> None:
@@ -204,6 +276,7 @@ class PalmMachine(RuleBasedStateMachine):
             return
         sim, self.sim = self.sim, None
         with ExitStack() as stack:
+            stack.push(self.__isolation)
             stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
             rules.heal(sim, self.cuts)
             for name in self.names:
@@ -211,14 +284,24 @@ class PalmMachine(RuleBasedStateMachine):
                     rules.restart(sim, name)
             results = rules.drain(sim, self.sent)
             rules.advance(sim, max(0.0, self._thawed_at - sim.now) + SETTLE_S)
+            if sim.left_open():
+                rules.advance(sim, FORGET_CRASHED_CALLER_S)
             rules.ledger_is_exact(self.sent)
             rules.nothing_is_open(sim, self.sent)
             self.judge(self.sent, results)
-        for one in sim.timeline.executions:
-            if one.outcome in ("returned", "raised"):
-                self.__outcomes[f"{one.function} raised {one.result}" if one.outcome == "raised" else ""] += 1
+        self.__count_outcomes(sim)
         if not self.__is_test_case and self.__outcomes.total() >= MIN_FAILURES:  # as in `run_state_machine_as_test`
             self.__warn_if_all_raised()
+
+    def __count_outcomes(self, sim: Simulation) -> None:
+        server_name = self.route.partition(".")[0]
+        for execution in sim.timeline.executions:
+            if not execution.function.startswith(f"{server_name}."):
+                continue
+            if execution.outcome == "returned":
+                self.__outcomes[""] += 1
+            elif execution.outcome == "raised":
+                self.__outcomes[f"{execution.function} raised {execution.result}"] += 1
 
     def _step(self) -> None:
         rules.advance(self._sim, self.step_s)
@@ -230,6 +313,13 @@ class PalmMachine(RuleBasedStateMachine):
 
     def _name(self, index: int) -> str:
         return self.names[index % len(self.names)]
+
+
+@cache
+def _module_state_of(machine: type[PalmMachine]) -> ModuleState:
+    """Return the state of the user's modules. All examples share it, since it remembers how the first one began."""
+    own_classes = [base for base in machine.__mro__ if base not in PalmMachine.__mro__]
+    return ModuleState(sys.modules.get(machine.__module__), own_classes)
 
 
 __all__ = ["SETTINGS", "PalmMachine"]

@@ -1,0 +1,196 @@
+"""`PalmMachine` sets up databases, services and a durable store, and each example starts from the same data."""
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import httpx
+import psycopg
+import pytest
+import redis
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import run_state_machine_as_test
+
+from palm import RegisteredServer
+from palm.testing import PalmMachine, WeakTestWarning
+from palm.testing.machine import SETTINGS
+from tests.support.tools import require
+
+calls_in_process = []
+audited = []
+
+
+def run_example(machine, *messages):
+    machine.begin(0)
+    machine.send(list(messages))
+    machine.teardown()
+    return machine
+
+
+class Prices(RegisteredServer):
+    def quote(self, item: str) -> int:
+        return 7
+
+
+class Shop(RegisteredServer):
+    def buy(self, item: str) -> list[int]:
+        calls_in_process.append(item)
+        audited.append(item)
+        with closing(sqlite3.connect("shop.db", isolation_level=None)) as db:
+            [(left,)] = db.execute("UPDATE stock SET count = count - 1 RETURNING count")
+        sold = redis.Redis.from_url(os.environ["SHOP_CACHE"]).incr("sold")
+        charges = httpx.post("https://bank.example/charge").json()
+        price = self.call("prices.quote", item, returns=int)
+        return [left, sold, charges, price, len(calls_in_process)]
+
+
+def make_bank():
+    charges = []
+
+    def bank(environ, start_response):
+        charges.append(environ["PATH_INFO"])
+        start_response("200 OK", [("Content-Type", "application/json")])
+        return [b"%d" % len(charges)]
+
+    return bank
+
+
+def prepare(sim):
+    """A set-up function as `palm check --setup` takes it, with a relative path."""
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("CREATE TABLE stock (count); INSERT INTO stock VALUES (10)")
+    os.environ["SHOP_CACHE"] = "redis://cache:6379"
+    sim.redis(os.environ["SHOP_CACHE"]).set("sold", 100)
+    sim.http("https://bank.example", make_bank())
+    sim.serve(Prices, name="prices")
+
+
+class ShopMachine(PalmMachine):
+    server, route, payload = Shop, "shop.buy", st.just("rope")
+
+    def palm_setup(self, sim):
+        prepare(sim)
+        audited.clear()
+
+    def judge(self, sent, results):
+        self.results, self.audited = results, list(audited)
+
+
+def test_each_example_starts_from_the_same_data():
+    """That includes the server's globals. Those that the machine names are shared with it."""
+    folder = Path.cwd()
+    for _ in range(2):
+        machine = run_example(ShopMachine(), "rope")
+        assert (machine.results, machine.audited) == ([[b"[9,101,1,7,1]"]], ["rope"])
+    assert Path.cwd() == folder and "SHOP_CACHE" not in os.environ
+
+
+@pytest.mark.long
+def test_set_up_runs_before_each_example_of_hypothesis():
+    run_state_machine_as_test(ShopMachine, settings=settings(SETTINGS, max_examples=4, stateful_step_count=3))
+
+
+def test_call_of_a_crashed_instance_is_not_blamed_as_a_leak_in_the_other_server():
+    machine = ShopMachine()
+    machine.begin(0)
+    machine.send(["rope"] * 3)
+    machine.crash(0)
+    machine.teardown()
+    assert len(machine.results[0]) == 3
+
+
+class Tickets(RegisteredServer):
+    def on_start(self):
+        self.db = psycopg.connect(os.environ["TICKETS_URL"], autocommit=True)
+
+    def issue(self, name: str) -> int:
+        return self.db.execute("UPDATE tickets SET number = number + 1 RETURNING number").fetchone()[0]
+
+
+def create_tickets(url):
+    with psycopg.connect(url) as db:
+        db.execute("CREATE TABLE tickets AS SELECT 41 AS number")
+
+
+def test_servers_start_after_an_async_set_up_of_postgresql():
+    require("postgres")
+    seen = []
+
+    class Machine(PalmMachine):
+        server, route = Tickets, "tickets.issue"
+
+        async def palm_setup(self, sim):
+            os.environ["TICKETS_URL"] = sim.postgres(setup=create_tickets)
+
+        def judge(self, sent, results):
+            seen.extend(results)
+
+    for _ in range(2):
+        run_example(Machine(), "ann")
+    assert seen == [[b"42"], [b"42"]]
+
+
+def test_failed_set_up_raises_its_own_error_and_leaves_nothing_behind():
+    class Machine(ShopMachine):
+        def palm_setup(self, sim):
+            prepare(sim)
+            raise LookupError("no fixture")
+
+    folder, machine = Path.cwd(), Machine()
+    with pytest.raises(LookupError, match="no fixture"):
+        machine.begin(0)
+    machine.teardown()
+    assert Path.cwd() == folder and "SHOP_CACHE" not in os.environ
+    assert run_example(ShopMachine(), "rope").results == [[b"[9,101,1,7,1]"]]
+
+
+class Broken(RegisteredServer):
+    def buy(self, item: str) -> None:
+        raise ValueError(self.call("prices.quote", item, returns=int))
+
+
+def test_results_of_other_servers_do_not_hide_that_every_message_raised():
+    class Machine(ShopMachine):
+        server, route = Broken, "broken.buy"
+
+    with pytest.warns(WeakTestWarning, match="broken.buy raised ValueError"):
+        run_example(Machine(), *["rope"] * 20)
+
+
+class Stock(RegisteredServer):
+    def receive(self, item: str) -> None:
+        self.store.increment(item)
+
+
+class StockMachine(PalmMachine):
+    server, route = Stock, "stock.receive"
+
+    def judge(self, sent, results):
+        self.level = int(self.client.store("stock").get("rope") or 0)
+
+
+def unrelated(self):
+    raise AssertionError("PALM has used a subclass's own attribute")
+
+
+@pytest.mark.parametrize(
+    ("attributes", "level"),
+    [
+        ({"durable": True}, 1),
+        ({"durable": True, "palm_setup": lambda self, sim: None}, 1),
+        ({}, 0),
+        ({"durable": unrelated, "setup": unrelated, "prepare": unrelated}, 0),
+        ({"durable": property(unrelated)}, 0),
+        ({"durable": ["rope"]}, 0),
+    ],
+)
+def test_store_outlives_all_instances_only_if_durable_is_true(attributes, level):
+    machine = type("Machine", (StockMachine,), attributes)()
+    machine.begin(0)
+    machine.send(["rope"])
+    machine.crash(0)
+    machine.crash(1)
+    machine.teardown()
+    assert machine.level == level
