@@ -88,6 +88,10 @@ def explore(
             list(client.map([1, 2, 3], "points.earn"))
             assert client.call("points.total", "", returns=int) == 6
 
+    With Hypothesis's `@given`, a test has 20 examples and no deadline. A `@settings` decorator, even one that only sets
+    another option, brings back Hypothesis's own number of examples, which is 100. Pass `max_examples` to it, because
+    PALM cannot tell that default from an explicit 100.
+
     Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
     if the injected fault simply reached the caller as one of these errors:
 

@@ -32,6 +32,7 @@ def adjust_settings(test: Any) -> None:
     test = getattr(test, "__func__", test)
     before = getattr(test, _SETTINGS, None) or hypothesis.settings.default
     is_default = before.max_examples == hypothesis.settings.get_profile("default").max_examples
+    # Hypothesis does not record which options `@settings` was given, so an explicit 100 looks like its default.
     is_chosen = getattr(test, "_hypothesis_internal_settings_applied", False)
     checks = (hypothesis.HealthCheck.function_scoped_fixture, hypothesis.HealthCheck.too_slow)
     after = hypothesis.settings(
