@@ -51,6 +51,7 @@ MODULE_TOPICS = {
     "Payloads, journals and file jobs": "payloads journal connectors direct",
     "Commands and limits": "cli.run cli.gateway cli.health cli.dlq cli.secure cli.registry cli.simulate cli.options "
     "cli.job server.other_languages core.limits",
+    "Dashboard and metrics": "cli.ps cli.why cli.job_status gateway.page gateway.metrics",
     "The gateway": "gateway.app gateway.problems gateway.upload gateway.tasks gateway.task_access gateway.redaction "
     "gateway.memory",
     "Scenario files": "scenario.model scenario.distributions scenario.world scenario.jobs scenario.programs "
