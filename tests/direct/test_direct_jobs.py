@@ -15,6 +15,7 @@ import pytest
 
 import palm
 from palm import ConnectorError, Files, Forbidden, JobChanged, Table
+from palm.connectors.files.locations import Location
 from palm.direct.worker.allowed import AllowedFiles
 from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
 from palm.server.other_languages import server_class
@@ -50,6 +51,22 @@ def job(sim):
     write_orders(sim.folder / "in.csv", 20)
     run.client = client = sim.client()
     return run
+
+
+def test_every_file_is_on_disk_before_it_is_published(sim, job, monkeypatch):
+    synced = set()
+    rename = Location.rename
+
+    def rename_if_synced(location, old, new):
+        assert not old.endswith(".attempt") or {old, os.path.dirname(old)} <= synced
+        rename(location, old, new)
+
+    monkeypatch.setattr(Location, "sync", lambda location, name: synced.add(name))
+    monkeypatch.setattr(Location, "rename", rename_if_synced)
+    sim.serve(Shop, name="shop", allow_files=[sim.folder])
+    job()
+    assert len(rows_in(sim.folder / "out")) == 20
+    assert any(name.endswith(".attempt") for name in synced)
 
 
 # -- permissions -------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ import logging
 import os
 import posixpath
 import re
+import sys
 import uuid
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatchcase
@@ -287,20 +288,32 @@ class Location:
         `compress_as` is a file name whose suffix, such as `.gz`, selects the compression format.
         """
         temporary = f"{scratch}/{uuid.uuid4().hex}.tmp"
+        with self.create(temporary, compress_as=compress_as) as file:
+            yield file
+        with self._removing_on_error(temporary):
+            self.sync(temporary)
+            self.rename(temporary, name)
+
+    @contextmanager
+    def create(self, name: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
+        """Like `open_for_writing`, for a name that nobody knows yet. The file is on disk only after `sync`."""
         stem, compression = split_compression(posixpath.basename(compress_as))
         options = {"filename": stem} if compression == "zip" else {}
-        self._make_parent(temporary)
+        self._make_parent(name)
+        with (
+            self._removing_on_error(name),
+            self._open(name, "wb") as file,
+            _codec(compression)(file, mode="wb", **options) if compression else nullcontext(file) as output,
+        ):
+            yield output
+
+    @contextmanager
+    def _removing_on_error(self, name: str) -> Iterator[None]:
         try:
-            with (
-                self._open(temporary, "wb") as file,
-                _codec(compression)(file, mode="wb", **options) if compression else nullcontext(file) as output,
-            ):
-                yield output
-            self._sync(temporary)
-            self.rename(temporary, name)
+            yield
         except BaseException:  # re-raised
             with suppress(OSError):
-                self.fs.rm_file(self.root + temporary)
+                self.fs.rm_file(self.root + name)
             raise
 
     def rename(self, old: str, new: str) -> None:
@@ -318,7 +331,7 @@ class Location:
             self.fs.rm_file(self.root + old)
         else:
             self.fs.mv(self.root + old, self.root + new)
-        self._sync(posixpath.dirname(new))
+        self.sync(posixpath.dirname(new))
 
     def names_in(self, directory: str) -> list[str]:
         return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
@@ -359,7 +372,16 @@ class Location:
         if not self.has_buckets and not self._is_directory(parent := posixpath.dirname(self.root + name)):
             self.fs.makedirs(parent, exist_ok=True)
 
-    def _sync(self, name: str) -> None:
+    def start_sync(self, name: str) -> None:
+        """Ask the system to begin writing a file to the disk, so that `sync` has less to wait for."""
+        if self.is_local and sys.platform == "linux":
+            with suppress(OSError), open(self.root + name, "rb") as file:
+                os.posix_fadvise(
+                    file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED
+                )  # pages that are being written stay cached
+
+    def sync(self, name: str) -> None:
+        """Wait until a file or directory is on disk."""
         if self.is_local:
             descriptor = os.open(self.root + name, os.O_RDONLY)
             try:

@@ -13,6 +13,7 @@ from typing import Any, Iterator
 import pyarrow.compute
 from pyarrow import types
 
+_FEW_VALUES = 16
 _SAMPLE_VALUES = 4096
 _MAX_DISTINCT_SHARE = 0.98
 """A sample has more distinct values if the column has over 100,000, which is about the most that a dictionary holds."""
@@ -58,6 +59,11 @@ def _may_repeat(values: Any) -> bool:
         sample = values.slice(0, _SAMPLE_VALUES)
         return len(sample.unique()) <= _MAX_DISTINCT_SHARE * len(sample)
     if (types.is_integer(values.type) or types.is_timestamp(values.type)) and len(values) > 1:
-        is_ascending = pyarrow.compute.all(pyarrow.compute.less(values[:-1], values[1:])).as_py()  # as ids are
-        return not is_ascending or values.null_count > 0
+        # The first few values settle most columns.
+        are_ids = values.null_count == 0 and _is_ascending(values[:_FEW_VALUES]) and _is_ascending(values)
+        return not are_ids
     return True
+
+
+def _is_ascending(values: Any) -> bool:
+    return bool(pyarrow.compute.all(pyarrow.compute.less(values[:-1], values[1:])).as_py())

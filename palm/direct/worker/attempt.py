@@ -69,6 +69,8 @@ class Attempt:
             return Answer(rest=pieces, conclusions=self._answer.conclusions)
         began = self._instance.host.now()
         self._run_rows(source, sinks)
+        for sink in sinks:
+            sink.sync()
         source.check_unchanged()
         self._answer.types = self._types.dump()
         self._answer.ran_s = (self._instance.host.now() - began + 1) / 1e9  # never 0, which would mean a cut

@@ -68,6 +68,8 @@ class SinkFiles:
         """The results of the next files, if the sink has partitions."""
         self._csv_columns: list[str] = []
         self._first_rows: Rows | None = None
+        self._unsynced: list[str] = []
+        """The files that may not be on disk yet. Waiting for each in turn would leave the processor idle."""
 
     def begin(self, rows: Rows) -> None:
         """Say which rows the next results come from. A file is named after its first row."""
@@ -134,10 +136,20 @@ class SinkFiles:
         """Write a new file in the hidden directory, and return its name there."""
         self._check_scratch()  # a worker that was frozen must not create the directory of a finished job again
         name = f"{os.urandom(8).hex()}.attempt"
-        scratch = self.target.scratch
-        with self.location.open_for_writing(f"{scratch}/{name}", scratch, compress_as=compress_as) as file:
+        path = f"{self.target.scratch}/{name}"
+        with self.location.create(path, compress_as=compress_as) as file:
             write(file)
+        self.location.start_sync(path)
+        self._unsynced.append(path)
         return name
+
+    def sync(self) -> None:
+        """Wait until all files are on disk, as they must be before the answer names them."""
+        for path in self._unsynced:
+            self.location.sync(path)
+        if self._unsynced:
+            self.location.sync(self.target.scratch)
+        self._unsynced = []
 
     def _write_whole_files(self, output: Output) -> None:
         pattern = self.location.pattern
