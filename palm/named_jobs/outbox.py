@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any, Callable, Sequence
+from typing import Any, Callable, Iterator, Sequence
 
 import msgspec
 
@@ -80,6 +80,23 @@ def output_id(commit: int) -> str:
     return f"{commit:012d}"
 
 
+@contextmanager
+def _without_zeroing(tx: Transaction) -> Iterator[None]:
+    """Keep SQLite from filling the pages that it frees with zeros, as Debian's build does.
+
+    That would write each result once more, although the journal keeps a copy of it, and soon uses the pages again.
+    """
+    [(secure_delete,)] = tx.execute("PRAGMA secure_delete")
+    if secure_delete != 1:
+        yield
+        return
+    tx.execute("PRAGMA secure_delete = FAST")
+    try:
+        yield
+    finally:
+        tx.execute("PRAGMA secure_delete = ON")
+
+
 class OutboxWriter:
     """Copies committed results from the journal's outbox table to one external sink, on a thread of its own.
 
@@ -149,9 +166,10 @@ class OutboxWriter:
                 self._traits,
                 self._threads.warn,
             )
-            self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, rejected)))
+            size_bytes = sum(len(data) for _, data in rows)
+            self._outcome_queue.record(Progress(write=partial(self._remove, last_commit, size_bytes, rejected)))
             with self._threads.changed:
-                self._outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
+                self._outbox_bytes[self._index] -= size_bytes
                 self._threads.changed.notify_all()
         return last_commit
 
@@ -190,9 +208,11 @@ class OutboxWriter:
             [*self._key, last_commit],
         )
 
-    def _remove(self, last_commit: int, rejections: list[Rejection], tx: Transaction) -> None:
+    def _remove(self, last_commit: int, size_bytes: int, rejections: list[Rejection], tx: Transaction) -> None:
         rejected = save_rejections(tx, self._job.id, self._index, rejections, self._traits.is_stateful)
-        tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
+        is_large_on_sqlite = size_bytes >= MAX_OUTPUT_BYTES and self._journal.dialect == "sqlite"
+        with _without_zeroing(tx) if is_large_on_sqlite else nullcontext():
+            tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
         rows = [(self._job.id, sequence, self._index) for sequence in rejected]
         tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)
         failed = 0

@@ -102,10 +102,12 @@ def _read_checked(arrow: Any, payload: bytes) -> Any:
     return table
 
 
-def encode_table(table: Any) -> bytes:
-    """Encode a `pyarrow.Table`."""
-    arrow, pieces = import_module("pyarrow"), _Pieces()
-    with arrow.ipc.new_stream(pieces, table.schema) as writer:
+def encode_table(table: Any, *, compress: bool = False) -> bytes:
+    """Encode a `pyarrow.Table`. Every reader in Python understands a compressed stream, but others may not."""
+    arrow = import_module("pyarrow")
+    pieces = _Pieces()
+    options = arrow.ipc.IpcWriteOptions(compression="lz4", use_threads=False) if compress else None
+    with arrow.ipc.new_stream(pieces, table.schema, options=options) as writer:
         if table.num_rows:
             writer.write_table(table)
         else:  # the categories of an empty column are sent only with a batch

@@ -49,6 +49,15 @@ def test_every_column_keeps_its_type_and_values(run: Runner, tmp_path: Path, fun
     assert contents_of(written(tmp_path, sink)) == contents_of(every_type(25))
 
 
+def test_large_chunks_are_compressed_and_keep_their_values(client: Client, tmp_path: Path) -> None:
+    table = every_type(3000)
+    pq.write_table(table, tmp_path / "in.parquet")
+    source = Files(tmp_path / "in.parquet", chunk=3000)
+    [outcome] = client.run("job", source, "tables.same", into=Files(tmp_path / "out.parquet")).outcomes()
+    assert contents_of(written(tmp_path, "out.parquet")) == contents_of(table)
+    assert len(outcome.payload) < table.nbytes / 2 < len(outcome.results[0])
+
+
 def test_chunks_have_a_default_size(run: Runner, tmp_path: Path) -> None:
     pq.write_table(pa.table({"id": range(5000)}), tmp_path / "in.parquet")
     run(Files(tmp_path / "in.parquet"), "tables.size", into=Files(tmp_path / "out.parquet"))

@@ -20,6 +20,7 @@ from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import as_text
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, type_of_values
+from palm.payloads.table_codec import encode_table
 
 DEFAULT_TABLE_ROWS = 2048
 """The chunk size for a table parameter. A result then has room for a vector of 4,000 float32 values in each row."""
@@ -124,6 +125,13 @@ def chunk_of_text(
     failures = {line: record for line, record in by_line.items() if isinstance(record, Unreadable)}
     ids = [] if table is None else [f"{name}:{lines[0]}-{lines[-1]}"]
     return TableChunk(table, list(failures.values()), ids + [f"{name}:{line}" for line in failures])
+
+
+def payload_of(table: Any) -> bytes:
+    """Encode the chunk of an ordinary job. Compressing it takes less time than the journal saves."""
+    size_bytes = table.nbytes
+    # A small chunk would gain nothing. One with a huge row must meet the same limits as in a direct job.
+    return encode_table(table, compress=CHUNK_BYTES // 16 <= size_bytes <= 2 * CHUNK_BYTES)
 
 
 def _for_parameter(table: Any, types: JobTypes) -> Any:

@@ -26,7 +26,6 @@ from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
-from palm.payloads.table_codec import encode_table
 from palm.wire.source_record import Record
 
 BATCH_RECORDS = 4096
@@ -171,7 +170,7 @@ class FileSource:
                 return self._chunk_batch(messages, None, origins)
             lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
             chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
-        tables = [] if chunk.table is None else [encode_table(chunk.table)]
+        tables = [] if chunk.table is None else [chunks.payload_of(chunk.table)]
         return self._chunk_batch([*tables, *chunk.failures], chunk.ids, origins)
 
     def _chunk_batch(
