@@ -6,6 +6,7 @@ import math
 import time
 from typing import Any, Iterator, Mapping
 
+from palm.connectors.kafka.confirmed_ends import ANSWER_WAIT_S, ConfirmedEnds
 from palm.connectors.kafka.kafka_topic import OFFSET_RESET, Topic, library, log
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import RecordBatch
@@ -38,9 +39,12 @@ class KafkaSource:
         self._offsets: dict[str, int] = {}
         self._ends: dict[int, int] = {}
         """The offset at which each partition ended when it was last read to its end."""
+        self._confirmed_ends = ConfirmedEnds(topic, self._admin)
         self._stops: dict[str, int] = {}
         """The offset up to which a job with `follow=False` reads each partition."""
         self._next_check_at = 0.0
+        self._description: Any = None
+        """The future of a check of the topic that has not been answered yet."""
 
     def close(self) -> None:
         self._consumer.close()
@@ -68,19 +72,35 @@ class KafkaSource:
         self._consumer.assign(self._topic_partitions(offsets))
         self._offsets, self._ends = offsets, {}
 
-    def _fetch_topic_id(self) -> None:
+    def _describe_topic(self) -> Any:
         topics = library().TopicCollection([self._topic.name])
-        [described] = self._admin.describe_topics(topics, request_timeout=self._topic.timeout_s).values()
-        id = described.result().topic_id
+        [future] = self._admin.describe_topics(topics, request_timeout=self._topic.timeout_s).values()
+        return future
+
+    def _fetch_topic_id(self) -> None:
+        self._note_description(self._describe_topic().result())
+
+    def _note_description(self, description: Any) -> None:
+        id = description.topic_id
         self._topic_id = str(id) if id.get_least_significant_bits() else ""  # brokers before 2.8 have no topic ids
+        self._description = None
         self._next_check_at = time.monotonic() + TOPIC_CHECK_S
 
     def _check_topic(self) -> None:
+        """Look for a new topic id and new partitions. A read that waited long for this could not report an outage."""
+        wait_s = 0.0
+        if self._description is None:
+            self._description = self._describe_topic()
+            wait_s = ANSWER_WAIT_S
         try:
-            self._fetch_topic_id()
-            if self._follow and len(self._topic.partitions(self._consumer)) > len(self._offsets):
+            description = self._description.result(wait_s)
+            self._note_description(description)
+            if self._follow and self._topic.partition is None and len(description.partitions) > len(self._offsets):
                 self._assign(self._offsets)
+        except TimeoutError:
+            pass  # a later read collects the answer
         except library().KafkaException as error:  # the consumer reconnects by itself
+            self._description = None
             self._next_check_at = time.monotonic() + TOPIC_CHECK_S
             log.warning("the topic %r cannot be described: %s", self._topic.name, error.args[0].str())
 
@@ -109,10 +129,20 @@ class KafkaSource:
         return self._batch(payloads, ids, records)
 
     def _batch(self, payloads: list[bytes | Unreadable], ids: list[str], records: list[Record]) -> RecordBatch:
-        partitions = {number: self._is_at_end(number) for number in map(int, self._offsets)}
+        partitions = self._confirm_ends()
         return RecordBatch(payloads, dict(self._offsets), ids, dict(enumerate(records)), partitions, self._topic_id)
 
-    def _is_at_end(self, number: int) -> bool:
+    def _confirm_ends(self) -> dict[int, bool]:
+        """Return whether each partition has been read to the end that its broker reports now."""
+        are_at_end = dict.fromkeys(map(int, self._offsets), False)
+        candidates = list(filter(self._seems_at_end, are_at_end))
+        if candidates:  # a job that is catching up sends no requests
+            ends = self._confirmed_ends.fetch(are_at_end)
+            for number in candidates:
+                are_at_end[number] = number in ends and ends[number] <= self._ends[number]
+        return are_at_end
+
+    def _seems_at_end(self, number: int) -> bool:
         # librdkafka fetches ahead, so its cached end offset shows records that `poll` has not returned yet.
         _, end = self._consumer.get_watermark_offsets(self._partition(number), cached=True)
         return number in self._ends and max(end, self._offsets[str(number)]) <= self._ends[number]
