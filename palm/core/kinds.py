@@ -46,6 +46,8 @@ class Timers(NamedTuple):
     late_us: int
     idle_s: float | None
     ahead_s: float | None
+    has_on_due: bool
+    """Whether the class overrides `on_due`. Otherwise its timers only delete states."""
 
 
 class Traits(NamedTuple):
@@ -131,7 +133,8 @@ def _timed(kind: Kind, server: Any) -> Traits:
     if time is None and (server.late or server.idle):
         raise BadRequest(f"class {name} sets late or idle, which apply to event times: add def time(self, event)")
     late_us = 2**64 - 1 if server.late == inf else round(server.late * US_PER_S)
-    timers = Timers(_optional_hook(server, "due") or server.due, server.on_due, late_us, server.idle, server.ahead)
+    due = _optional_hook(server, "due") or server.due
+    timers = Timers(due, server.on_due, late_us, server.idle, server.ahead, _is_user_defined(server, "on_due"))
     return Traits(kind, key=_required_hook(server, "key"), time=time, timers=timers)
 
 

@@ -20,11 +20,12 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest, JobChanged
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
-from palm.named_jobs.iterable_sources import batch_of, description_of, hooks_of, source_of
+from palm.named_jobs.iterable_sources import SequenceSource, batch_of, description_of, hooks_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.progress import CaughtUp
 from palm.named_jobs.records import BYTES, Snapshot, encode_payloads
 from palm.named_jobs.row_values import json_value
+from palm.named_jobs.stalls import MAX_STALL_BESIDE_LIVE_S, MAX_STALL_S, ReadTimer
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, kind_of
 from palm.payloads.declared import StringForm
@@ -47,7 +48,16 @@ class Merge(Connector):
     """A source that reads several sources in one named job. A payload of the source `ride` becomes `{"ride": payload}`.
 
     Each source keeps its order, and has its own watermarks. The merge is finished once all its sources are. Message ids
-    begin with the source's name and a colon, and `self.message.record.source` has the name too.
+    begin with the source's name and a colon, and `self.message.record.source` has the name too. The hint of a source's
+    field types the cells of a CSV file, and says whether a record is text or bytes.
+
+    How the sources interleave is unspecified: a `KeyedServer` sees it, but a `TimedServer` with `time` does not. The
+    job prefers to read the source that holds the watermark, so that few events have to wait, and `palm why` names it.
+
+    A source class is idle while its `read` returns nothing. A generator between two items is only waiting, and so is a
+    class that usually answers promptly, once a `read` takes two seconds. A stage ignores a waiting source after its
+    `idle`. Without `idle`, it warns after 5 seconds, and waits for 15 minutes, or for one minute if a source other than
+    a sequence or files still delivers records. Records that the source gives after that may be late.
 
     Args:
         **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in
@@ -124,7 +134,11 @@ class Merge(Connector):
 
     def partitions(self, now: CaughtUp) -> dict[Any, CaughtUp | None]:
         """Internal: return `SourceStatus.partitions`, given the number of messages so far and the time."""
-        return {key: caught_up for feed in self._feeds for key, caught_up in feed.partitions(now).items()}
+        partitions: dict[Any, CaughtUp | None] = {}
+        live_at = max((feed.delivered_at for feed in self._feeds if not feed.is_finite), default=-inf)
+        for feed in self._feeds:
+            partitions |= feed.partitions(now, live_at)
+        return partitions
 
     def ack(self, position: Any) -> None:
         """Internal: have each source's thread acknowledge its position."""
@@ -178,6 +192,9 @@ class _Feed:
         self._acked: Any = None
         self._partitions: dict[Any, CaughtUp | None] = {(name, None): None}
         self._unnoted: RecordBatch | None = None
+        self.is_finite = isinstance(source, SequenceSource | FileConnector)
+        self.delivered_at = time.monotonic()
+        self._read_timer = ReadTimer()
 
     @property
     def has_records(self) -> bool:
@@ -201,9 +218,11 @@ class _Feed:
             self._job_journal.commit_with_batch(self._writes.pop(0))
         batch = self._unnoted = self.ready
         self.ready, self.taken, self.taken_at = None, batch.position, time.monotonic()
+        if batch.payloads:
+            self.delivered_at = self.taken_at
         return batch
 
-    def partitions(self, now: CaughtUp) -> dict[Any, CaughtUp | None]:
+    def partitions(self, now: CaughtUp, live_at: float) -> dict[Any, CaughtUp | None]:
         batch, self._unnoted, known = self._unnoted, None, self._partitions
         if self.taken.is_finished:
             finished = now._replace(since=-inf)
@@ -215,7 +234,14 @@ class _Feed:
                 key: (key not in active and known.get(key) or now) if is_at_end else None
                 for key, is_at_end in are_at_end.items()
             }
-        return self._partitions | dict.fromkeys(self.unread_partitions)  # a source that is paused is not idle
+        states = self._partitions | dict.fromkeys(self.unread_partitions)  # a source that is paused is not idle
+        since = self.delivered_at if isinstance(self._source, IterableSource) else self._read_timer.stalled_since()
+        if since is None or self.taken.is_finished:
+            return states
+        is_overdue = now.since - since >= MAX_STALL_S or live_at - since >= MAX_STALL_BESIDE_LIVE_S
+        if (self.name, None) not in states:
+            return states if now.since - since >= MAX_STALL_S else dict.fromkeys(states)
+        return {key: state and state._replace(is_presumed=True, is_overdue=is_overdue) for key, state in states.items()}
 
     def _ends_in(self, batch: RecordBatch) -> dict[Any, bool]:
         """Return whether each partition has been read to its end. Of several files, the last holds the watermark."""
@@ -258,10 +284,12 @@ class _Feed:
         """Make the next batch ready. Returns False if the source had nothing new."""
         before = self._place
         ready: RecordBatch | Exception
+        self._read_timer.on_start()
         try:
             ready = self._read()
         except Exception as error:  # raised by `take`, after which the job finishes the records that it has
             ready = error
+        self._read_timer.on_end(had_nothing=self._place == before)
         with self._threads.changed:
             self.ready = ready
             self._threads.changed.notify_all()

@@ -73,6 +73,10 @@ class CaughtUp(NamedTuple):
     """All of the partition's messages have lower sequence numbers."""
     since: float
     """The monotonic time at which the job reached the end, or minus infinity for a finished source of a `Merge`."""
+    is_presumed: bool = False
+    """Whether the source has not said that it has nothing, but is waiting, as a generator does between two items."""
+    is_overdue: bool = False
+    """Whether it has waited for so long that even a stage without `idle` presumes its end."""
 
 
 class JobStopped(Exception):

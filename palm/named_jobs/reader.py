@@ -6,6 +6,7 @@ import time
 from collections import deque
 from contextlib import closing
 from functools import partial
+from math import inf
 from typing import Any, Callable, Sequence
 
 from palm.core.backoff import Backoff
@@ -24,6 +25,7 @@ from palm.named_jobs.queues import InputQueue, UnsavedInputs
 from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfinished, unpack
 from palm.named_jobs.run_state import OpenMessages, Retry, RouteTraits, SourceStatus
 from palm.named_jobs.source_records import records_of
+from palm.named_jobs.stalls import STALL_S, ReadTimer
 from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 
@@ -77,6 +79,7 @@ class Reader:
         self._acked: tuple[int, Any] | None = None
         self._retries: int | None = None
         self._source_id = ""
+        self._read_timer = ReadTimer()
         self._must_warn_if_endless = False
         self._writes: list[Callable[[Transaction], None]] = []
         """The writes that the source wants to have committed with its next batch."""
@@ -193,8 +196,11 @@ class Reader:
 
     def _read(self) -> RecordBatch | None:
         try:
+            self._read_timer.on_start()
             with self._source_status.waiting():
                 batch = batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+            had_nothing = batch is not None and not len(batch.payloads) and batch.position == self._position
+            self._read_timer.on_end(had_nothing=had_nothing)
             if batch is not None and batch.source_id not in ("", self._source_id):
                 self._journal.transact(partial(self._check_source_id, batch.source_id))
                 self._source_id = batch.source_id
@@ -241,16 +247,15 @@ class Reader:
         return True
 
     def _note_partitions(self, batch: RecordBatch) -> None:
+        now = CaughtUp(self._next_sequence, time.monotonic())
         if isinstance(self._source, Merge):
-            self._source_status.partitions = self._source.partitions(CaughtUp(self._next_sequence, time.monotonic()))
-            return
-        active = {record.partition for record in batch.records.values() if record.partition is not None}
-        if are_at_end := dict.fromkeys(active, True) | dict(batch.partitions):
-            known, now = self._source_status.partitions, CaughtUp(self._next_sequence, time.monotonic())
-            self._source_status.partitions = known | {
-                partition: (partition not in active and known.get(partition) or now) if is_at_end else None
-                for partition, is_at_end in are_at_end.items()
-            }
+            partitions = self._source.partitions(now)
+        else:
+            known = self._source_status.partitions
+            partitions = known | _states_of_partitions(batch, known, now)
+        self._source_status.partitions = partitions
+        can_stall = bool(partitions) and (self._read_timer.polls or isinstance(self._source, Merge))
+        self._source_status.partitions_expire_at = now.since + STALL_S if can_stall else inf
 
     def _without_duplicates(self, batch: RecordBatch) -> RecordBatch:
         ids = batch.ids or ()
@@ -281,3 +286,19 @@ class Reader:
             if position is not None:
                 self._source.ack(position)
             self._open_messages.acked = sequence
+
+
+def _states_of_partitions(
+    batch: RecordBatch, known: dict[Any, CaughtUp | None], now: CaughtUp
+) -> dict[Any, CaughtUp | None]:
+    """Return the new entries of `SourceStatus.partitions` for the partitions that a batch mentions."""
+    active = {record.partition for record in batch.records.values() if record.partition is not None}
+    states: dict[Any, CaughtUp | None] = {}
+    for partition, is_at_end in (dict.fromkeys(active, True) | dict(batch.partitions)).items():
+        if not is_at_end:
+            states[partition] = None
+        elif partition in active:
+            states[partition] = now
+        else:
+            states[partition] = known.get(partition) or now
+    return states

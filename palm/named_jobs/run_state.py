@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Iterator, Sequence
 
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import CaughtUp
+from palm.named_jobs.stalls import MAX_STALL_S
 
 
 @dataclass(slots=True)
@@ -61,12 +63,25 @@ class SourceStatus:
         """The source's partitions, with None for each one that has unread records. It is empty if the source has none,
         and until this run has read the source.
         """
+        self.partitions_expire_at = inf
+        """The monotonic time after which `partitions` is out of date, because the source has not confirmed it."""
         self.watermark_holder: Any = None
         """The key in `partitions` that has the lowest watermark."""
         self._wait: tuple[float, float | None] = (0.0, None)
         """The total seconds of the finished waits for the source, and the monotonic time at which the current one
         began. They are a pair so that another thread reads both at once.
         """
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the source has stalled, or is not being read, so that nobody knows whether it has records."""
+        return 0 < time.monotonic() - self.partitions_expire_at < MAX_STALL_S
+
+    def confirmed_until(self) -> float:
+        """Return the monotonic time up to which the partitions are known to have been as `partitions` says."""
+        expire_at = self.partitions_expire_at
+        now = time.monotonic()
+        return expire_at if 0 < now - expire_at < MAX_STALL_S else now
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import contextmanager
 from functools import partial
 from typing import Callable, Iterator
@@ -74,6 +75,10 @@ class SenderContext:
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Call `query` in a read-only transaction, retrying while the journal is unavailable."""
         return self.journal.transact(query, read_only=True)
+
+    def advise(self, text: str) -> None:
+        """Log a warning about the job's design. Unlike warnings about faults, it appears in the simulator too."""
+        logging.getLogger("palm.client").warning("job %r: %s", self.name, text)
 
     def source_wait_s(self) -> float:
         """Return the total seconds that this run has spent waiting for its source to supply records."""

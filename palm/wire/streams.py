@@ -154,6 +154,8 @@ class Description(msgspec.Struct):
     """For a `TimedServer`, `late` in microseconds, `idle`, and whether it has a `time` method."""
     has_rate: bool | None = None
     """Whether the function has a rate limit. Releases up to 0.7.0 do not say."""
+    has_on_due: bool = False
+    """Whether its timers can give results. A server of release 0.7.0 does not say."""
 
 
 class Reply(msgspec.Struct, gc=False):

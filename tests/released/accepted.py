@@ -146,8 +146,26 @@ LIBRARY_WRITE_IS_A_NOTE = Difference(
     "0.6.0 left correct servers unchecked because they did not use a library's optional features.",
     ("tests/check/test_properties.py::test_race_that_no_call_reaches_passes_at_no_budget",),
 )
+FAILED_TIMER_HOLDS_EVENTS = Difference(
+    "a failed timer holds back the later events of its key",
+    "0.7.0 applied them to the state that the timer had yet to report, so two visits became one, and a retry cleared "
+    "the failure without a result.",
+    ("tests/named_jobs/streams/test_model_of_timers.py::test_timed_stream_equals_a_plain_loop",),
+)
+ONLY_TIMES_WITHIN_ARE_PREDICTED = Difference(
+    "a later window predicts only times within the earlier window",
+    "0.7.0 assumed that a fixed distance from the window would last, and lost an hour when the clocks went back.",
+    ("tests/named_jobs/streams/test_model_of_chains.py::test_chained_windows_equal_a_plain_loop",),
+)
+OUTAGE_IS_NO_SILENCE = Difference(
+    "a stalled source, or an earlier stage that holds events, delays the watermark",
+    "0.7.0 took either for silence, closed windows too soon, and made the missing events late.",
+)
 
 ACCEPTED = (
+    FAILED_TIMER_HOLDS_EVENTS,
+    ONLY_TIMES_WITHIN_ARE_PREDICTED,
+    OUTAGE_IS_NO_SILENCE,
     FINISHES_WORK,
     POLLING_STOPS,
     REDUCER_CAN_POLL,

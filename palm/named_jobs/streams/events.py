@@ -58,6 +58,8 @@ class Events(msgspec.Struct):
     """For a late event that is being replayed, the number of its windows in which it has already been counted."""
     ranks: list[int | None] = []
     """Set once the event has left the last stateful stage. See `palm.named_jobs.ranks`."""
+    origins_us: list[int | None] = []
+    """If the event comes from a window, that window's start. If it comes from a timed stage, the time of its step."""
     keys: list[bytes] = []
     times_us: list[int] = []
     errors: list[PalmError | None] = []
@@ -78,6 +80,7 @@ class Events(msgspec.Struct):
         forms: str = "",
         counted: int | None = None,
         ranks: Sequence[int | None] = (),
+        origins_us: Sequence[int | None] = (),
     ) -> None:
         """Append events that no stage is processing yet."""
         count = len(payloads)
@@ -88,6 +91,7 @@ class Events(msgspec.Struct):
         self.forms += forms or [StringForm.OTHER] * count
         self.counted += [counted] * count
         self.ranks += ranks or [None] * count
+        self.origins_us += origins_us or [None] * count
         self.keys += [b""] * count
         self.times_us += [0] * count
         self.errors += [None] * count

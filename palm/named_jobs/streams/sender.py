@@ -29,6 +29,7 @@ from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.concurrency import Concurrency
+from palm.named_jobs.streams.earlier_stages import EarlierStages
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
 from palm.named_jobs.streams.late_events import LateEventLog
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
@@ -105,9 +106,13 @@ class StreamSender:
         self._timed = {stage.index: stage for stage in self._stages if isinstance(stage, TimedStage)}
         self._timed_from = min(self._timed, default=inf)
         stateful = [stage for stage in self._stages if not isinstance(stage, StatelessStages)]
-        for earlier, later in pairwise(self._windows):
+        for earlier in self._windows[:-1]:
             earlier.feeds_windows = True
-            later.earlier = earlier if (earlier, later) in pairwise(stateful) else None
+        watermarked = list(self._watermarked)
+        for count, (earlier_stage, stage) in enumerate(pairwise(watermarked), 1):
+            if stage.idle_s is not None:
+                is_adjacent = (earlier_stage, stage) in pairwise(stateful)
+                stage.earlier = EarlierStages(job, stage.index, watermarked[:count], is_adjacent=is_adjacent)
         self._size, self._retry_size = BatchSize(), BatchSize()
         self._ranked_from = 1 + stateful[-1].index
         """The index in the route at which events get their ranks."""
@@ -265,18 +270,10 @@ class StreamSender:
             size.record(len(rows), time.monotonic() - started_at, changes.size_bytes, concurrency)
 
     def _close_idle_windows(self) -> None:
-        is_pending = False  # whether the `idle` of an earlier stage has yet to close its windows
         for stage in self._windows:
-            if not stage.has_open_windows or stage.idle_s is None:
-                continue
-            if self._job.source_wait_s() - stage.last_event_at >= stage.idle_s:
-                if is_pending:
-                    stage.close_complete()
-                # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
-                elif not (self._job.has_backlog() or stage.awaits_unread_records):
-                    stage.close_all(is_finished=False)
+            stage.close_if_idle()
+            if stage.has_closed_windows:
                 self._emit_closed_windows()
-            is_pending |= stage.has_open_windows
 
     # -- timers -------------------------------------------------------------------------------------------------------
 

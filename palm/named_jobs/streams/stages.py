@@ -8,7 +8,6 @@ A stage that runs out of time postpones its remaining events, which it also mark
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 import zlib
@@ -26,17 +25,25 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
-from palm.named_jobs.job_types import HOLDER_STAGE, OFFSETS_STAGE
+from palm.named_jobs.job_types import HOLDER_STAGE
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.ranks import Name
-from palm.named_jobs.records import escape_for_storage, pack, results_of, unpack
+from palm.named_jobs.records import escape_for_storage, pack, results_of
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stalls import MAX_STALL_BESIDE_LIVE_S, MAX_STALL_S
+from palm.named_jobs.streams.earlier_stages import EarlierStages
 from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable, Write, write_of
-from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks, describe_partition, merged_partition_of
+from palm.named_jobs.streams.watermarks import (
+    NO_WATERMARK,
+    PARTITION_IDLE_S,
+    Watermarks,
+    describe_partition,
+    merged_partition_of,
+)
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
@@ -67,9 +74,6 @@ NO_CORRECTION = "its result cannot be corrected, because a later window would co
 _INSERT_STAGE = (
     "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
 )
-
-_WINDOW_START = re.compile(r"window\.\d+\.(-?\d+)\.")
-"""Finds the start of a window in the id of its result, which the stateless stages after it keep."""
 
 
 @dataclass(slots=True)
@@ -180,6 +184,7 @@ class WatermarkedStage(ABC):
 
     settings = "class"
     """The name that errors use for the object with the options `late`, `idle` and `ahead`."""
+    window_us = 0
 
     def __init__(
         self,
@@ -194,7 +199,10 @@ class WatermarkedStage(ABC):
         self.index, self.idle_s = index, idle_s
         self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
+        self.earlier: EarlierStages | None = None
+        """The windowed and timed stages before this one, if it has any and has `idle`."""
         self._job = job
+        self._warned_sources: set[str] = set()
         self._key = [job.id, index]
         self._reads_source = reads_source
         self._files = job.files if reads_source else None
@@ -219,17 +227,39 @@ class WatermarkedStage(ABC):
     @property
     def awaits_unread_records(self) -> bool:
         partitions = self._job.source_status.partitions
-        return None in partitions.values() if partitions else self._watermarks.has_partitions
+        if not partitions:
+            return self._watermarks.has_partitions
+        return None in partitions.values() or self._job.source_status.is_unconfirmed
+
+    def silent_s(self) -> float:
+        """Return how long the job has waited for its source since this stage's last event."""
+        return self._job.source_wait_s() - self.last_event_at
 
     def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
         """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
         # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
+        confirmed_until = self._job.source_status.confirmed_until()
         partitions = self._job.source_status.partitions
-        self._advance_to(self._reachable(partitions, next_sequence if has_backlog() else inf))
+        self._advance_to(self._reachable(partitions, next_sequence if has_backlog() else inf, confirmed_until))
         if self._reads_source:
             self._job.source_status.watermark_holder = self._watermarks.holder
         if time.monotonic() - self._explained_at >= EXPLAIN_INTERVAL_S:
             self._explain(self._watermarks.holder)
+            self._warn_of_waiting_source(self._watermarks.holder)
+
+    def _warn_of_waiting_source(self, holder: Any) -> None:
+        caught_up = self._job.source_status.partitions.get(holder)
+        if caught_up is None or not caught_up.is_presumed or self.idle_s is not None or not self.is_held_back:
+            return
+        source_name, _ = holder
+        if source_name in self._warned_sources or time.monotonic() - caught_up.since < PARTITION_IDLE_S:
+            return
+        self._warned_sources.add(source_name)
+        self._job.advise(
+            f"the source {source_name} is waiting for its next record, and holds {self._job.route[self.index]} back "
+            f"for up to {MAX_STALL_S:g} s, or {MAX_STALL_BESIDE_LIVE_S:g} s if another source is live: to choose how "
+            f"long it may be quiet, set `idle` in the stage's {self.settings}"
+        )
 
     def _explain(self, holder: Any) -> None:
         """Store what holds the watermark back, for `palm why`."""
@@ -262,6 +292,18 @@ class WatermarkedStage(ABC):
             self._job.outcome_queue.record(Progress(write=changes.write))
 
     @abstractmethod
+    def holds_events(self) -> bool:
+        """Return whether the stage will give more results without receiving more events."""
+
+    @abstractmethod
+    def next_origin_us(self) -> int:
+        """Return the lowest origin that a future result can have. See `Events.origins_us`."""
+
+    @abstractmethod
+    def newest_origin_us(self) -> int:
+        """Return the origin of the result to which the newest event contributes."""
+
+    @abstractmethod
     def close_all(self, *, is_finished: bool) -> None:
         """Release everything that waits for the watermark."""
 
@@ -273,10 +315,10 @@ class WatermarkedStage(ABC):
     def _on_reset(self, reset_to: int) -> None:
         """Note that the watermark has moved back."""
 
-    def _reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float) -> int:
+    def _reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float, now: float) -> int:
         if self._files:  # until the last file is read, one may follow that covers the same hours
             partitions = {self._files.last_file: None}
-        return self._watermarks.reachable(partitions if self._reads_source else {}, processed, time.monotonic())
+        return self._watermarks.reachable(partitions if self._reads_source else {}, processed, now)
 
     def _advance_to(self, watermark_us: int) -> None:
         if watermark_us > (before := self._watermarks.combined):
@@ -337,12 +379,7 @@ class WindowedStage(WatermarkedStage):
         """Whether the stage may still have time windows that have not been closed."""
         self.feeds_windows = False
         """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
-        self.earlier: WindowedStage | None = None
-        """The stage whose results this one gets, unless a stateful stage between them may hold those back."""
-        self._offsets_table = StateTable(job.id, OFFSETS_STAGE)
-        stored = job.read(lambda tx: self._offsets_table.get(tx, (index, b"")))
-        self._offsets: list[list[int]] = unpack(stored) if stored else []
-        """The lowest and the highest `[time - start, start]` of those results. `start` is that of their window."""
+        self.window_us = window.size_us
         self._value_encoding = description.value_encoding
         job.read(partial(self._server.check_shape, shape))
 
@@ -365,8 +402,8 @@ class WindowedStage(WatermarkedStage):
             self._assign_windows(events, indexes[:done], *horizon)
             for index in indexes[done:]:
                 events.errors[index] = events.errors[index] or POSTPONED_COUNTED
-        if self.earlier is not None and indexes:
-            self._note_offsets(events, indexes, changes)
+        if self.earlier is not None:
+            changes.writes += self.earlier.note_results(events, indexes)
         watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
         changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
@@ -430,31 +467,35 @@ class WindowedStage(WatermarkedStage):
             self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
 
-    def close_complete(self) -> None:
-        """Close the windows to which the earlier stage cannot add, because this stage is idle but that one is not.
-
-        Only the user's `time` knows where the next results will fall. Nothing closes unless all results so far were
-        timed within their own windows, or at a fixed distance from them.
-        """
-        # One result shows nothing: a time in another unit, or rounded to a month, may also be its window's start.
-        if self.earlier is None or len(set(map(tuple, self._offsets))) < 2 or not self._watermarks.by_partition:
+    def close_if_idle(self) -> None:
+        """If the stage is idle, close the windows to which neither the source nor an earlier stage can add."""
+        if self.idle_s is None or not self.has_open_windows:
             return
-        earlier, (lowest, _), (highest, _) = self.earlier.window, *self._offsets
-        is_within = lowest >= 0 and highest <= earlier.size_us
-        is_fixed = lowest == highest and not 0 < lowest < earlier.size_us  # the times of events may agree by chance
-        if is_fixed or is_within:
-            next_start = earlier.ends_of(self.earlier._watermarks.combined)[0] - earlier.size_us
-            # Even a fixed distance may shrink by `late`, as that of a local time does when the clocks go back.
-            next_time = next_start + (lowest if is_fixed else 0) - self.window.late_us
-            newest = max(self._watermarks.by_partition.values()) + self.window.late_us
-            self._advance_to(min(next_time, self.window.ends_of(newest)[-1]))
+        idle_for_s = self.silent_s() - self.idle_s
+        if idle_for_s < 0:
+            return
+        late_us = self.window.late_us
+        if self.earlier is not None:
+            newest_us = max(self._watermarks.by_partition.values(), default=NO_WATERMARK) + late_us
+            open_until_us = self.window.ends_of(newest_us)[-1]
+            earliest_us = self.earlier.earliest_time_us(idle_for_s, self.window_us + late_us, open_until_us)
+            if earliest_us != inf:
+                if self._watermarks.by_partition:
+                    self._advance_to(min(int(earliest_us) - late_us, open_until_us))
+                    self.has_open_windows = self._watermarks.combined < open_until_us
+                return
+        # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
+        if not (self._job.has_backlog() or self.awaits_unread_records):
+            self.close_all(is_finished=False)
 
-    def _note_offsets(self, events: Events, indexes: Indexes, changes: Changes) -> None:
-        starts = [int(_WINDOW_START.findall(id)[0]) for id in events.ids_at(indexes)]
-        pairs = zip(pick(events.times_us, indexes), starts, strict=True)
-        offsets = self._offsets + [[time_us - start, start] for time_us, start in pairs]
-        self._offsets = [min(offsets), max(offsets)]
-        changes.writes.append(partial(self._offsets_table.save, rows=[(self.index, b"", pack(self._offsets))]))
+    def holds_events(self) -> bool:
+        return self.has_open_windows
+
+    def next_origin_us(self) -> int:
+        return self.window.ends_of(self._watermarks.combined)[0] - self.window_us
+
+    def newest_origin_us(self) -> int:
+        return self.window.ends_of(self._watermarks.highest + self.window.late_us)[-1] - self.window_us
 
     def closed_windows(self, limit: int) -> list[tuple[int, bytes, bytes]]:
         """Return the end, key and value of up to `limit` closed windows, ordered by window and key."""
@@ -464,7 +505,10 @@ class WindowedStage(WatermarkedStage):
 
     def results_of(self, rows: list[tuple[int, bytes, bytes]]) -> Events:
         events, results = Events(), [self._window_result(*row) for row in rows]
-        events.add([None] * len(rows), [id for id, _ in results], [payload for _, payload in results])
+        ids = [id for id, _ in results]
+        payloads = [payload for _, payload in results]
+        starts_us = [end_us - self.window_us for end_us, _, _ in rows]
+        events.add([None] * len(rows), ids, payloads, origins_us=starts_us)
         return events
 
     def archive(self, rows: list[tuple[int, bytes, bytes]], changes: Changes) -> None:
@@ -680,7 +724,8 @@ def next_events(events: Events, results: Results) -> Events:
         payloads = list(chain.from_iterable(groups))
     next_events = Events()
     sequences, records = pick(events.sequences, origins), pick(events.records, origins)
-    next_events.add(sequences, ids, payloads, records, ranks=pick(events.ranks, origins))
+    ranks, origins_us = pick(events.ranks, origins), pick(events.origins_us, origins)
+    next_events.add(sequences, ids, payloads, records, ranks=ranks, origins_us=origins_us)
     return next_events
 
 

@@ -77,6 +77,11 @@ class Page:
     outputs: list[Entry] = field(default_factory=list)
     failures: list[tuple[Entry, PalmError]] = field(default_factory=list)
     remaining: list[Entry] = field(default_factory=list)
+    resumed_timers: dict[tuple[bytes, int], str] = field(default_factory=dict)
+    """The ids of the timers that are being tried again, by key and due time."""
+    failed_timers: dict[bytes, Entry] = field(default_factory=dict)
+    held: list[Entry] = field(default_factory=list)
+    """The events that have not run because a timer of their key has failed."""
     unfinished_from: Position | None = None
     """The position of the first step that has not run, if the page was cut short."""
     step_count: int = 0
@@ -211,7 +216,10 @@ class _Partition:
                 entry = msgspec.structs.replace(entry, results=output.results)
             else:
                 order = entry.order + IMMEDIATE if output.is_immediate else TIMER + entry.key
-                entry = Entry(output.timer_us, order, entry.key, output.timer_id, results=output.results)
+                id = output.timer_id
+                if not output.is_immediate:
+                    id = page.resumed_timers.get((entry.key, output.timer_us), id)
+                entry = Entry(output.timer_us, order, entry.key, id, results=output.results)
             page.outputs.append(entry)
         page.step_count += reply.step_count
         page.size_bytes += reply.size_bytes
@@ -221,21 +229,34 @@ class _Partition:
         self.took_ns += reply.took_ns or 0
 
     def _fail(self, error: PalmError) -> None:
-        """Fail the next step. A timer is cleared, and the entry for which it had to fire continues."""
-        page, entry = self._page, self.remaining[0]
-        key = page.keys[entry.key]
-        page.step_count += 1
+        """Fail the next step, which is a timer if one is due before the first entry."""
+        entry = self.remaining[0]
+        key = self._page.keys[entry.key]
+        self._page.step_count += 1
         if key.due_us <= entry.time_us:
-            id = timer_id(self._timer_prefix, key, entry.id if self._is_event_applied else "")
-            vars(error)[IS_TIMER] = 1
-            page.failures.append((Entry(key.due_us, TIMER + key.key, key.key, id, key.key), error))
-            page.keys[key.key] = KeyState(key.key, key.state, NO_TIMER, key.ending_count)
-            if entry.id and not self._is_event_applied:
-                return
-        elif entry.id:
-            page.failures.append((entry, error))
-        self._finish(1)
+            self._fail_timer(key, error)
+        else:
+            if entry.id:
+                self._page.failures.append((entry, error))
+            self._finish(1)
         self._is_event_applied = False
+
+    def _fail_timer(self, key: KeyState, error: PalmError) -> None:
+        """Clear a key's timer, and set the remaining events of that key aside."""
+        page = self._page
+        if self._is_event_applied:
+            id = timer_id(self._timer_prefix, key, self.remaining[0].id)
+            self._finish(1)
+        else:
+            id = page.resumed_timers.get((key.key, key.due_us)) or timer_id(self._timer_prefix, key, "")
+        vars(error)[IS_TIMER] = 1
+        timer = Entry(key.due_us, TIMER + key.key, key.key, id, payload=key.key)
+        page.failures.append((timer, error))
+        page.failed_timers[key.key] = timer
+        page.keys[key.key] = KeyState(key.key, key.state, NO_TIMER, key.ending_count)
+        page.held += [entry for entry in self.remaining if entry.key == key.key and entry.id]
+        self._suspects = sum(entry.key != key.key for entry in self.remaining[: self._suspects])
+        self.remaining = [entry for entry in self.remaining if entry.key != key.key]
 
     def _finish(self, entry_count: int) -> None:
         del self.remaining[:entry_count]

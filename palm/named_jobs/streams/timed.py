@@ -32,6 +32,7 @@ from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.events import Events, Indexes
+from palm.named_jobs.streams.failed_timers import FailedTimer, FailedTimers
 from palm.named_jobs.streams.set_aside import RECORD
 from palm.named_jobs.streams.stages import (
     NO_WINDOW,
@@ -88,6 +89,8 @@ class TimedStage(WatermarkedStage):
         self.uses_stored_times = reads_source and not self.has_time
         self._agenda = StateTable(job.id, AGENDA_STAGE - index)
         self._steps = StepSender(job, index, sends_singly=description.applies_singly or job.has_deadline)
+        self._failed_timers = FailedTimers(job, index, self._agenda)
+        self._has_on_due = description.has_on_due
         self._page_rows = 0
         self._idle_from_us: int | None = None
         """The watermark at the moment at which the stage became idle."""
@@ -105,10 +108,13 @@ class TimedStage(WatermarkedStage):
         self.last_event_at, self._idle_from_us = self._job.source_wait_s(), None
         if not self.has_time:
             return self._run_page(self._stamp(events, indexes), inf, changes, events)
+        if self.earlier is not None:
+            changes.writes += self.earlier.note_results(events, indexes)
         entries = self._admit(events, indexes)
         self._watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
         # No partition counts as idle here, because a decision by the clock is committed before it takes effect.
-        self._watermarks.combined = self._reachable(self._job.source_status.partitions, -1)
+        status = self._job.source_status
+        self._watermarks.combined = self._reachable(status.partitions, -1, status.confirmed_until())
         return self._run_page(entries, max(self._page_rows, len(events) + 1), changes)
 
     def release(self, limit: int, changes: Changes) -> Events:
@@ -160,7 +166,8 @@ class TimedStage(WatermarkedStage):
             sequence = events.sequences[index]
             if sequence is not None and (chunks := bisect_right(self._stored_times, (sequence, NO_TIMER))):
                 time_us = max(time_us, self._stored_times[chunks - 1][1])
-            order, record = _pack_order(EVENT, 0, 0, index), events.records[index]
+            self._summary.arrivals += 1
+            order, record = _pack_order(EVENT, 0, 0, self._summary.arrivals), events.records[index]
             entries.append(
                 Entry(time_us, order, events.keys[index], id, events.payloads[index], record, sequence, index)
             )
@@ -190,11 +197,27 @@ class TimedStage(WatermarkedStage):
             return
         if self.idle_s is None or has_backlog or self.awaits_unread_records or self._files:
             return
-        idle_for_s = self._job.source_wait_s() - self.last_event_at - self.idle_s
+        idle_for_s = self.silent_s() - self.idle_s
         if idle_for_s >= 0 and self._summary.newest_us != NO_WATERMARK:
             if self._idle_from_us is None:
                 self._idle_from_us = max(self._summary.newest_us, self._watermarks.combined)
-            self._drift_to(self._idle_from_us + round(idle_for_s * US_PER_S))
+            watermark_us = self._idle_from_us + round(idle_for_s * US_PER_S)
+            if self.earlier is not None:
+                earliest_us = self.earlier.earliest_time_us(idle_for_s, 0, None)
+                watermark_us = int(min(watermark_us, earliest_us - self._late_us))
+            if watermark_us > self._watermarks.combined:
+                self._drift_to(watermark_us)
+
+    def holds_events(self) -> bool:
+        if self.has_time and self._summary.newest_us >= self._watermarks.combined:
+            return self._summary.newest_us != NO_WATERMARK
+        return self._has_on_due and bool(self._server.read(partial(self._agenda.page, limit=1, until=END_OF_TIME)))
+
+    def next_origin_us(self) -> int:
+        return self._watermarks.combined
+
+    def newest_origin_us(self) -> int:
+        return self._summary.newest_us
 
     def catch_up(self, sequences: Sequence[Any]) -> None:
         """Advance a stage without `time` to the moment at which the first of these messages was stored."""
@@ -249,6 +272,7 @@ class TimedStage(WatermarkedStage):
             END_OF_TIME if summary.has_ended else watermarks.combined,
             EVENT if self.has_time else b"\xff",
         )
+        released_until = stop
         rows = self._server.read(partial(self._agenda.page, limit=int(min(limit, NO_TIMER)), until=stop[0]))
         self.is_behind = len(rows) == limit and rows[-1][:2] < stop
         if self.is_behind:
@@ -262,19 +286,65 @@ class TimedStage(WatermarkedStage):
         steps = [entry for entry in entries[:count] if entry.results is None]
         before = self._load_states(sorted({entry.key for entry in steps}))
         page = Page(stop[0], summary.newest_us if summary.has_ended else NO_TIMER, dict(before))
+        failed = self._failed_timers.load(before)
+        if failed:
+            steps = self._hold_events_of(failed, steps, page)
         self._steps.run(page, steps, inf if events is not None else changes.patience_s, limit)
+        of_failed_timers = Changes()
+        if failed or page.failed_timers:
+            self._update_failed_timers(failed, page, before, released_until, of_failed_timers)
 
         if page.unfinished_from is not None:
             stop, self.is_behind = min(stop, page.unfinished_from), True
         outputs = sorted(page.outputs + [one for one in stored if one.results is not None], key=_position_of)
         ready = len(outputs) if events is not None else bisect_left(outputs, stop, key=_position_of)
         self._save_page(stored, [*entries[count:], *page.remaining, *outputs[ready:]], before, page, changes)
+        if of_failed_timers.writes:  # last, because they may put back events that the page has taken
+            changes.writes += [*of_failed_timers.writes, self._waiting.add(0)]
         if summary.has_ended:
             watermarks.combined = max(watermarks.combined, summary.newest_us, page.last_timer_us)
         changes.writes.append(self._save_watermarks())
         changes.step_count, changes.patience_s = page.step_count, inf  # a result without a message cannot be postponed
         self._report_failures(page, events, changes)
         return self._events_of(outputs[:ready], keeps_messages=events is not None)
+
+    def _hold_events_of(self, failed: dict[bytes, FailedTimer], steps: list[Entry], page: Page) -> list[Entry]:
+        """Move the events that are behind a failed timer to `page.held`, and return the other steps."""
+        blocked_keys = set()
+        for key, timer in failed.items():
+            if timer.is_resumed:
+                page.resumed_timers[key, timer.due_us] = timer.id
+            else:
+                blocked_keys.add(key)
+        page.held += [step for step in steps if step.id and step.key in blocked_keys]
+        return [step for step in steps if not (step.id and step.key in blocked_keys)]
+
+    def _update_failed_timers(
+        self,
+        failed: dict[bytes, FailedTimer],
+        page: Page,
+        before: dict[bytes, KeyState],
+        released_until: Position,
+        changes: Changes,
+    ) -> None:
+        """Store the page's failed timers and held events, and try a timer again if its key has a new event."""
+        for key, timer in page.failed_timers.items():
+            held_count = failed[key].held_count if key in failed else 0
+            failed[key] = FailedTimer(timer.id, timer.time_us, released_until, held_count)
+        succeeded = [key for key, timer in failed.items() if timer.is_resumed and page.keys[key] != before[key]]
+        changes.writes.append(self._failed_timers.hold(page.held, failed))
+        to_resume = {key: timer for key, timer in failed.items() if timer.deserves_try}
+        self._resume(to_resume, page, changes)
+        changes.writes.append(self._failed_timers.save({**failed, **dict.fromkeys(succeeded)}))
+
+    def _resume(self, timers: dict[bytes, FailedTimer], page: Page, changes: Changes) -> None:
+        for key, timer in timers.items():
+            state = page.keys[key]
+            if state.state is not None and state.due_us == NO_TIMER:  # unless release 0.7.0 has run the key since
+                page.keys[key] = KeyState(key, state.state, timer.due_us, state.ending_count)
+            self.is_behind = True
+        changes.writes.append(self._waiting.add(sum(timer.held_count for timer in timers.values())))
+        changes.writes.append(self._failed_timers.resume(timers))
 
     def _load_states(self, keys: list[bytes]) -> dict[bytes, KeyState]:
         values = self._job.read(lambda tx: self._server.table.load_columns(tx, [TIMED_STATE] * len(keys), keys))
@@ -319,7 +389,10 @@ class TimedStage(WatermarkedStage):
         origins = Events()
         sequences = [one.sequence if keeps_messages else None for one in outputs]
         records = [one.record for one in outputs] if keeps_messages else ()
-        origins.add(sequences, [one.id for one in outputs], [one.payload for one in outputs], records)
+        times_us = [one.time_us for one in outputs]
+        origins.add(
+            sequences, [one.id for one in outputs], [one.payload for one in outputs], records, origins_us=times_us
+        )
         results: list[Any] = [one.results for one in outputs]
         restore_digits(self._job, self.index, origins, results)
         return next_events(origins, results)
@@ -327,10 +400,22 @@ class TimedStage(WatermarkedStage):
     # -- timers that no step has set ----------------------------------------------------------------------------------
 
     def retry_timers(self, keys: list[bytes], changes: Changes) -> None:
-        """Make the failed timers of these keys due at the watermark, unless an event has set them again."""
+        """Make the failed timers of these keys due again: at the watermark, unless events are waiting behind them."""
         self._job.outcome_queue.flush()
-        failed = [one for one in self._load_states(sorted(keys)).values() if one.due_us == NO_TIMER]
-        self._arm(failed, changes)
+        before = self._load_states(sorted(keys))
+        failed = self._failed_timers.load(keys)
+        page = Page(self._watermarks.combined, NO_TIMER, dict(before))
+        for key, state in before.items():
+            if key not in failed and state.state is not None and state.due_us == NO_TIMER:  # it failed under 0.7.0
+                page.keys[key] = KeyState(key, state.state, page.until_us, state.ending_count)
+                self.is_behind = True
+        for timer in failed.values():
+            if not timer.held_count:
+                timer.due_us = page.until_us
+        if failed:
+            self._resume(failed, page, changes)
+            changes.writes.append(self._failed_timers.save({**failed}))
+        self._save_page([], [], before, page, changes)
 
     def _sweep(self) -> None:
         """Give timers to the states that the stage has stored as a `KeyedServer`. The server finds their due times."""

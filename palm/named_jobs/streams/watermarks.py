@@ -44,6 +44,7 @@ class Watermarks:
         self.holder: Any = None
         """The partition or file that has last limited `combined`, if any."""
         self._finished: set[Any] = set()
+        self._has_own_idle = idle_s is not None
         self._idle_s = idle_s or PARTITION_IDLE_S
         self._short_idle_s = min(self._idle_s, PARTITION_IDLE_S)
         self._last_event_at = float("-inf")
@@ -86,7 +87,7 @@ class Watermarks:
         """Return the value to which `combined` can advance.
 
         `partitions` is as in `SourceStatus.partitions`, and `processed` is the number of messages that the stage has
-        seen.
+        seen. Silence counts up to the monotonic time `now`.
         """
         if not partitions:  # the source has none, or this run has not read the source yet
             return self.combined if self.has_partitions else self.highest
@@ -107,6 +108,9 @@ class Watermarks:
             self._finished.add(partition)
         if partition in self._finished:
             return True
+        is_presumed = caught_up is not None and caught_up.is_presumed
+        if caught_up is not None and is_presumed and not (self._has_own_idle or caught_up.is_overdue):
+            return False
         if caught_up is not None:
             self._quiet_since.setdefault(partition, caught_up.since)
             if caught_up.sequence <= processed or partition not in self._awaited_ends:
@@ -118,5 +122,5 @@ class Watermarks:
         _, quiet_until = self._awaited_ends.pop(partition)
         if quiet_until - self._woke_at[self._short_idle_s] < self._short_idle_s:
             return False
-        idle_s = self._idle_s if partition in self.by_partition else self._short_idle_s
+        idle_s = self._idle_s if partition in self.by_partition or is_presumed else self._short_idle_s
         return quiet_until - max(self._quiet_since[partition], self._woke_at[idle_s]) >= idle_s

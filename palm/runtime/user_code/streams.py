@@ -256,7 +256,7 @@ class _TimedStage(_KeyedStage):
     def __init__(self, function: Function, name: str, traits: Traits) -> None:
         super().__init__(function, name, traits)
         assert traits.timers is not None, "a timed server has timers"
-        due, on_due, late_us, idle_s, self.description.ahead_s = traits.timers
+        due, on_due, late_us, idle_s, self.description.ahead_s, self.description.has_on_due = traits.timers
         codec_name, decode_event = _codec_name_of(function), self._decode_event
         result = state_and_result_hints(hints_of(on_due, "on_due", codec_name)[1], "on_due")[1] or self._result_hint
         self.functions = StepFunctions(

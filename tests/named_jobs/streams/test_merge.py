@@ -12,7 +12,7 @@ import pytest
 
 from palm import Files, Merge, RecordBatch, RegisteredServer, Table, TimedServer
 from palm.errors import BadRequest, JobChanged, UnreadableRecord
-from palm.named_jobs import queues
+from palm.named_jobs import merge, queues
 from palm.testing import simulate
 from tests.named_jobs.streams.test_timers import Schedule, results
 
@@ -154,6 +154,28 @@ def test_unread_source_holds_the_watermark_and_is_named_but_a_finished_one_does_
     ]
     reason = "the watermark of sorted.add waits for the source slow, which has not been read to its end"
     assert reasons == [[("job", reason)], []]
+
+
+@pytest.mark.parametrize(
+    ("idle_s", "is_live", "released_s"),
+    [(None, True, 20), (None, False, 40), (30, True, 31)],
+    ids=["beside a live source", "beside a list", "with idle"],
+)
+def test_endless_quiet_generator_holds_a_stage_for_a_limited_time(monkeypatch, caplog, idle_s, is_live, released_s):
+    monkeypatch.setattr(merge, "MAX_STALL_BESIDE_LIVE_S", 19.9)
+    monkeypatch.setattr(merge, "MAX_STALL_S", 40)
+    live = Schedule([(second, second) for second in range(35)], end_s=45)
+
+    def quiet():
+        live.elapsed_s()
+        time.sleep(45)
+        yield from ()
+
+    with simulate(type("Stage", (Sorted,), {"idle": idle_s}), name="sorted") as sim:
+        sim.client().run("job", Merge(other=live if is_live else [0, 1], control=quiet()), "sorted.add", into=live)
+    assert min(second for second, _ in live.written.values()) == released_s
+    warnings = [text for text in caplog.messages if "the source control" in text and "`idle`" in text]
+    assert len(warnings) == (idle_s is None)
 
 
 def test_files_of_a_source_may_cover_the_same_times(tmp_path):

@@ -24,13 +24,13 @@ SHORT, LONG = 10, 30
 
 STAMPS = {
     "start": (lambda start, first_at: start, 0),
-    "end": (lambda start, first_at: start + SHORT, SHORT),
+    "end": (lambda start, first_at: start + SHORT, 0),
     "first event": (lambda start, first_at: first_at, 0),
-    "other time zone": (lambda start, first_at: start - 20, -20),
+    "other time zone": (lambda start, first_at: start - 20, None),
     "other unit": (lambda start, first_at: start / 3, None),
     "constant": (lambda start, first_at: 25, None),
 }
-"""How the result of a short window gets its time, and the least distance from the window's start, if there is one."""
+"""How the result of a short window gets its time, and 0 if that is always within the window, and so predictable."""
 
 
 class Plain(palm.RegisteredServer):

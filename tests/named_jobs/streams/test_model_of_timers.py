@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections import Counter
 from math import inf
 from random import Random
 from typing import Any
@@ -23,6 +24,8 @@ from palm.wire.streams import NO_TIMER
 from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
+
+KEYS = ["tea", "tea", "jam", "oil", "rye"]
 
 
 class Rules:
@@ -40,23 +43,29 @@ class Rules:
         seen = [*(state["seen"] if state else ()), event["name"]]
         due = None if event["delay"] is None else now + event["delay"]
         state = {"key": event["key"], "seen": seen, "due": due, "repeats": event["repeats"]}
-        return None if event["deletes"] else state, [{"now": now, "seen": seen}] * event["results"]
+        result = {"key": event["key"], "now": now, "seen": seen}
+        return None if event["deletes"] else state, [result] * event["results"]
 
     def on_due(self, state: dict, now: float, is_ending: bool) -> tuple[dict | None, list[dict]]:
         if self.fails(name := f"{state['key']}@{now:.0f}"):
             raise ValueError(name)
         seen = [*state["seen"], name]
         later = state | {"seen": seen, "due": now + 1, "repeats": state["repeats"] - 1}
-        return later if state["repeats"] else None, [{"now": now, "seen": seen, "is_ending": is_ending}]
+        result = {"key": state["key"], "now": now, "seen": seen, "is_ending": is_ending}
+        return later if state["repeats"] else None, [result]
 
 
 class Judge:
-    """Drops the late events, sorts the others, and fires the due timers before each."""
+    """Drops the late events, sorts the others, and fires the due timers before each.
+
+    A key whose timer has failed does nothing more, because the timer fails again until the code is fixed.
+    """
 
     def __init__(self, rules: Rules, events: list[dict], late: float, *, is_finished: bool) -> None:
         self.rules, self.results, self.failed, self.late = rules, [], [], []
         self.states: dict[str, dict] = {}
         self.timers: dict[str, float] = {}
+        self.stopped_keys: set[str] = set()
         watermarks, accepted = dict.fromkeys(sorted({event["partition"] for event in events}), -inf), []
         for event in events:
             (self.late if event["at"] < watermarks[event["partition"]] else accepted).append(event)
@@ -74,6 +83,9 @@ class Judge:
             self._step(first[1], self.timers.pop(first[1]), None)
 
     def _step(self, key: str, now: float, event: dict | None) -> None:
+        if key in self.stopped_keys:
+            reach("an event waits behind a failed timer")
+            return
         try:
             if event is None:
                 state, results = self.rules.on_due(self.states[key], now, now > self.newest)
@@ -82,6 +94,8 @@ class Judge:
         except ValueError as error:
             reach("an event fails" if event else "a timer fails")
             self.failed.append(str(error))
+            if event is None:
+                self.stopped_keys.add(key)
             return
         self.results += results
         self.states.pop(key, None)
@@ -170,7 +184,7 @@ def generate_events(rng: Random, partition_count: int) -> list[dict]:
     return [
         {
             "name": f"e{number}",
-            "key": rng.choice(["tea", "tea", "jam", "oil", "rye"]),
+            "key": rng.choice(KEYS),
             "partition": number if number < partition_count else rng.randrange(partition_count),
             "at": number // 2 - rng.choice([0, 0, 0, 1, 2, 5]),
             "delay": rng.choice([None, -1, 0, 1, 1, 2, 6]),
@@ -213,7 +227,13 @@ def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:
     assert has_rested
 
 
-@pytest.mark.reaches("an event fails", "a timer fails", "a timer is due at once", "sources are merged")
+@pytest.mark.reaches(
+    "an event fails",
+    "a timer fails",
+    "an event waits behind a failed timer",
+    "a timer is due at once",
+    "sources are merged",
+)
 @random_examples(8)
 def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
     with small_simulation(rng := Random(seed)) as sim:
@@ -246,7 +266,51 @@ def test_timed_stream_equals_a_plain_loop(seed: int) -> None:
         assert supervisor.wait_until(lambda: not supervisor.is_running)
         assert not list(supervisor.jobs.failures("job")) and not supervisor.jobs.info("job").failed_results
         results = list(topic.results.values())
-        assert [one["now"] for one in results] == sorted(one["now"] for one in results), "time has gone back"
+        for key in KEYS:
+            times = [result["now"] for result in results if result["key"] == key]
+            assert times == sorted(times), "time has gone back"
         applied = sorted(one["seen"][-1] for one in results if "is_ending" not in one)
         assert applied == sorted(event["name"] for event in topic.events for _ in range(event["results"]))
+        supervisor.end(deletes_job=True)
+
+
+class Outage(Rules):
+    """Only timers fail, each in its first tries."""
+
+    def __init__(self, salt: float) -> None:
+        super().__init__(salt)
+        self.tries = Counter[str]()
+
+    def fails(self, name: str) -> bool:
+        self.tries[name] += 1
+        failing_tries = Random(f"{self.salt} {name}").choice([0, 0, 0, 0, 1, 2, 1000])
+        return "@" in name and not self.is_fixed and self.tries[name] <= failing_tries
+
+
+@pytest.mark.reaches("a timer succeeds at its key's next event", "a timer succeeds in a retry")
+@random_examples(5)
+def test_failed_timers_change_no_step_of_their_keys(seed: int) -> None:
+    """After a retry, each key has had the steps that it would have had without the failures, in the same order."""
+    with small_simulation(rng := Random(seed)) as sim:
+        rules = Outage(rng.random())
+        sim.serve(server_for(rules, 5, 0, rng.choice([{}, {}, {"timeout": 5}])))
+        events = generate_events(rng, 1)
+        # A timer without a waiting event is retried at the time of the watermark, which would change its name.
+        events += [events[0] | {"name": key, "key": key, "at": 40, "delay": None} for key in sorted(set(KEYS))]
+        topic = Topic(events, rng.choice([1, 4, 30]))
+        supervisor = Supervisor(sim, "job", lambda client: client.run("job", topic, "timed.add", into=topic, keep=1000))
+        topic.offered = len(events) + 1
+        for rules.is_fixed in False, True:
+            supervisor.faults = [generate_fault(rng)]
+            supervisor.start()
+            assert supervisor.wait_until(lambda: not supervisor.is_running)
+            if not rules.is_fixed and any(rules.tries[result["seen"][-1]] > 2 for result in topic.results.values()):
+                reach("a timer succeeds at its key's next event")
+            if supervisor.jobs.retry("job"):
+                assert not rules.is_fixed
+                reach("a timer succeeds in a retry")
+        expected = Judge(rules, events, 5, is_finished=True).results
+        for key in KEYS:
+            steps = [result["seen"] for result in topic.results.values() if result["key"] == key]
+            assert steps == [result["seen"] for result in expected if result["key"] == key]
         supervisor.end(deletes_job=True)

@@ -189,6 +189,51 @@ def test_results_of_timers_feed_windows_and_their_failures_are_retried():
         assert [window["value"][0] for window in results(run)] == ["ac", "b"] and not list(run.failures())
 
 
+@pytest.mark.parametrize("base", [Alarms, EventAlarms])
+@pytest.mark.parametrize("is_fixed_in_time", [True, False])
+def test_failed_timer_fires_before_the_next_events_of_its_key(base, is_fixed_in_time):
+    source, is_retry = Schedule([(0, ["a", 0]), (11, ["b", 11]), (15, ["a", 15]), (27, ["a", 27])]), False
+
+    class Failing(base):
+        def on_due(self, alarm: list) -> tuple[None, list[list]]:
+            assert alarm[0] == "b" or is_retry or (is_fixed_in_time and source.elapsed_s() > 14)
+            return super().on_due(alarm)
+
+    with simulate(Failing, name="alarms") as sim:
+        client = sim.client()
+        client.run("job", source, "alarms.set")
+        assert client.named_jobs.retry("job") == (not is_fixed_in_time)
+        is_retry = True
+        run = client.run("job", source, "alarms.set")
+        times = [now for key, now in results(run) if key == "a"]
+        assert [round(now - times[0]) for now in times] == [0, 15, 27] and not list(run.failures())
+
+
+def test_timers_that_only_delete_states_keep_no_later_window_open():
+    class Expiring(TimedServer):
+        idle = 1
+        key, time = EventAlarms.key, EventAlarms.time
+
+        def first(self, seen_at: float | None, event: list) -> tuple[float, list[list]]:
+            return self.now, [event]
+
+        def due(self, seen_at: float) -> float:
+            return seen_at + 3600
+
+    class Count(WindowedServer):
+        window = Window(100, idle=2)
+        time = EventAlarms.time
+
+        def add(self, one: list, other: list) -> list:
+            return one
+
+    source = Schedule([(0, ["a", 0])], end_s=10)
+    with simulate(Expiring) as sim:
+        sim.serve(Count)
+        sim.client().run("job", source, ["expiring.first", "count.add"], into=source)
+    assert [second for second, _ in source.written.values()] == [1 + 2]
+
+
 class Keyed(KeyedServer):
     def key(self, event: list) -> str:
         return event[0]

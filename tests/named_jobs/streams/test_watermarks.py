@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from palm import KeyedServer, Record, RecordBatch, ReduceServer, Table, Window, WindowedServer
 from palm.errors import BadRequest, ResultRejected
+from palm.named_jobs.streams import earlier_stages
 from palm.testing import simulate
 from tests.support.examples import scaled
 
@@ -203,6 +204,39 @@ def test_idle_stage_waits_for_a_result_that_a_keyed_stage_holds_back():
         sim.serve(Previous, name="previous")
         sim.serve(Last, name="last")
         assert sim.client().run("job", source, ["count.add", "previous.swap", "last.add"]).stream.late == 0
+
+
+@pytest.mark.parametrize(
+    ("shift", "last_at", "closed_s"),
+    [(0, 30, 1), (-60, 30, 1 + 5 + 30 + 10), (0, 25, 60)],
+    ids=["complete", "unpredictable", "incomplete"],
+)
+def test_idle_stage_after_one_without_idle_waits_only_for_a_reason(monkeypatch, caplog, shift, last_at, closed_s):
+    """The source falls silent while the first stage holds its last event."""
+    monkeypatch.setattr(earlier_stages, "MAX_STALL_S", 5)
+
+    class First(Count):
+        window = Window(10)
+
+    class Last(WindowedServer):
+        window = Window(30, idle=1)
+
+        def time(self, result: dict) -> float:
+            return result["start"] + shift
+
+        def add(self, one: dict, other: dict) -> dict:
+            return one
+
+    class Closings:
+        def write(self, output):
+            seconds.append(int(source.elapsed_s()))
+
+    source, seconds = Topic([(0, 0, at) for at in (0, 10, 20, last_at)], end_s=60, batch=4), []
+    with simulate(First, name="count") as sim:
+        sim.serve(Last, name="last")
+        assert sim.client().run("job", source, ["count.add", "last.add"], into=Closings()).stream.late == 0
+    assert seconds[0] == closed_s
+    assert any("count.add still holds events" in text for text in caplog.messages) == (closed_s > 1)
 
 
 @pytest.mark.parametrize(("ahead", "failed"), [({}, [1]), ({"ahead": None}, [2])])

@@ -1,0 +1,127 @@
+"""Decides how far a stage with `idle` may advance while earlier windowed or timed stages still hold events.
+
+Only the user's `time` method knows where the results of those events will fall. They can be predicted if each result so
+far has had a time within the window that gave it, or no earlier than the event or timer that gave it. Otherwise the
+stage waits.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+from typing import Protocol, Sequence
+
+from palm.core.windows import US_PER_S
+from palm.named_jobs.job_types import OFFSETS_STAGE
+from palm.named_jobs.records import pack, unpack
+from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stalls import MAX_STALL_S
+from palm.named_jobs.streams.events import Events, Indexes, pick
+from palm.named_jobs.streams.tables import StateTable, Write
+from palm.named_jobs.streams.watermarks import NO_WATERMARK, PARTITION_IDLE_S
+
+
+class EarlierStage(Protocol):
+    """A windowed or timed stage, as later stages see it. See `Events.origins_us` for the *origin* of a result."""
+
+    index: int
+    idle_s: float | None
+    window_us: int
+    """The size of its windows, or 0 if it has none."""
+
+    def holds_events(self) -> bool:
+        """Return whether it will give more results without receiving more events."""
+
+    def silent_s(self) -> float:
+        """Return how long the job has waited for its source since this stage's last event."""
+
+    def next_origin_us(self) -> int:
+        """Return the lowest origin that a future result can have."""
+
+    def newest_origin_us(self) -> int:
+        """Return the highest origin of the results that it holds."""
+
+
+class EarlierStages:
+    """The windowed and timed stages before the stage at `index`.
+
+    `is_adjacent` says that the last of them has no keyed stage after it, which could hold a result back.
+    """
+
+    def __init__(self, job: SenderContext, index: int, stages: Sequence[EarlierStage], *, is_adjacent: bool) -> None:
+        self._job = job
+        self._index = index
+        self._stages = stages
+        self._predecessor = stages[-1] if is_adjacent else None
+        self._has_warned = False
+        self._table = StateTable(job.id, OFFSETS_STAGE)
+        self._offsets: list[list[int]] = []
+        """The lowest and the highest `[time - origin, origin]` of the predecessor's results so far."""
+        if stored := job.read(lambda tx: self._table.get(tx, (index, b""))):
+            self._offsets = unpack(stored)
+
+    def note_results(self, events: Events, indexes: Indexes) -> list[Write]:
+        """Compare the times of the events that have reached the stage with their origins."""
+        if self._predecessor is None:
+            return []
+        pairs = zip(pick(events.times_us, indexes), pick(events.origins_us, indexes), strict=True)
+        offsets = [[time_us - origin_us, origin_us] for time_us, origin_us in pairs if origin_us is not None]
+        if not offsets:
+            return []
+        offsets += self._offsets
+        self._offsets = [min(offsets), max(offsets)]
+        return [partial(self._table.save, rows=[(self._index, b"", pack(self._offsets))])]
+
+    def earliest_time_us(self, idle_for_s: float, span_us: int, open_until_us: int | None) -> float:
+        """Return the earliest time that a result may yet have, or infinity if the stage need not wait for any.
+
+        Args:
+            idle_for_s: How long the stage has been idle, if one disregards the earlier stages.
+            span_us: The size of the stage's windows plus its `late`.
+            open_until_us: The end of its newest open window, or None if it has no windows.
+        """
+        holding = [stage for stage in self._stages if stage.holds_events()]
+        if not holding:
+            return inf
+        # A stage may hold events forever, or never have a result for them, so a wait on mere suspicion has to end.
+        # A stream that keeps up with the clock has passed all the windows by then.
+        patience_s = MAX_STALL_S + (span_us + sum(stage.window_us for stage in holding)) / US_PER_S
+        if idle_for_s >= patience_s and not self._is_result_coming(holding, open_until_us):
+            return inf
+        self._warn_if_stuck(holding, idle_for_s)
+        if self._predecessor is not None and self._is_predictable(self._predecessor):
+            return self._predecessor.next_origin_us()
+        return NO_WATERMARK
+
+    def _is_predictable(self, predecessor: EarlierStage) -> bool:
+        # One result shows nothing: a time in another unit, or rounded to a month, may also be its window's start.
+        if not self._offsets or self._offsets[0] == self._offsets[1]:
+            return False
+        (lowest_us, _), (highest_us, _) = self._offsets
+        if predecessor.window_us and highest_us > predecessor.window_us:
+            return False
+        return lowest_us >= 0
+
+    def _is_result_coming(self, holding: list[EarlierStage], open_until_us: int | None) -> bool:
+        """Whether an earlier window will close by itself, or is known to belong in one of the stage's open windows."""
+        if open_until_us is None:
+            return False
+        if any(stage.window_us and stage.idle_s is not None for stage in holding):
+            return True
+        predecessor = self._predecessor
+        if predecessor not in holding or not predecessor.window_us or not self._is_predictable(predecessor):
+            return False
+        highest_us, _ = self._offsets[1]
+        return predecessor.newest_origin_us() + highest_us < open_until_us
+
+    def _warn_if_stuck(self, holding: list[EarlierStage], idle_for_s: float) -> None:
+        if self._has_warned or idle_for_s < PARTITION_IDLE_S:
+            return
+        first = holding[0]
+        if first.idle_s is None and first.silent_s() >= idle_for_s:
+            self._has_warned = True
+            route = self._job.route
+            self._job.advise(
+                f"{route[self._index]} is not idle, because {route[first.index]} still holds events: "
+                "to release them when the source is silent, set `idle` on that stage too"
+            )
