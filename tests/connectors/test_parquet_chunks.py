@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,9 @@ from hypothesis import strategies as st
 from palm import Files
 from palm.connectors.files import chunks
 from palm.connectors.files.arrow_values import checksum_of, row_sizes
+from palm.connectors.files.parquet import ParquetRows
 from palm.errors import JobChanged
+from palm.named_jobs.job_types import JobTypes
 from tests.connectors.table_servers import every_type
 from tests.connectors.test_reading_files import read
 
@@ -116,3 +119,14 @@ def test_a_rewritten_file_continues_unless_a_row_that_was_read_has_changed(
             read(Files(path, chunk=5), position)
     else:
         assert ids_in(read(Files(path, chunk=5), position)[0]) == [ids[5:10], ids[10:]]
+
+
+def test_reader_of_chunks_is_freed_without_a_garbage_collection(tmp_path: Path) -> None:
+    """A job on tables creates so few objects that the buffers of many files would otherwise add up."""
+    pq.write_table(every_type(25), tmp_path / "in.parquet")
+    with (tmp_path / "in.parquet").open("rb") as file:
+        reader = ParquetRows("in.parquet", file, JobTypes((), lambda stage: None), 10)
+        assert len(reader.read_chunk(10, chunks.CHUNK_BYTES)) == 10
+        reference = weakref.ref(reader)
+        del reader
+        assert reference() is None

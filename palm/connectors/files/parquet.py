@@ -57,10 +57,12 @@ class ParquetRows:
         self._recent_end = 0
         self._columns = _Columns(self._file.schema_arrow, job_types.payload)
         self.types = self._columns.types
-        self._records = self._encode_rows()
+        self._records: Iterator[bytes | Unreadable] | None = None
         self._chunks: Any = None
 
     def read(self, count: int, size_bytes: int) -> Block:
+        if self._records is None:
+            self._records = self._encode_rows()
         records = {}
         for record in self._records:
             records[self._next_row] = record
@@ -78,7 +80,8 @@ class ParquetRows:
         if self._chunks is None:
             # Functions that take bytes may rely on chunks being as small as when they were measured as JSON.
             as_json = not self._job_types.takes_tables()
-            self._chunks = ParquetChunks(self._batches(self._batch_rows(chunk_rows, size_bytes)), as_json=as_json)
+            batches = _batches(self._file, self._next_row, self._batch_rows(chunk_rows, size_bytes))
+            self._chunks = ParquetChunks(batches, as_json=as_json)
         count = chunk_rows - self._next_row % chunk_rows
         if stop_row is not None:
             count = min(count, stop_row - self._next_row)
@@ -96,7 +99,7 @@ class ParquetRows:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
     def _encode_rows(self) -> Iterator[bytes | Unreadable]:
-        for batch in self._batches(_BATCH_ROWS):
+        for batch in _batches(self._file, self._next_row, _BATCH_ROWS):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
@@ -123,16 +126,6 @@ class ParquetRows:
         del self._recent[:-1]
         return table.slice(len(table) - (self._recent_end - self._next_row) - count, count)
 
-    def _batches(self, batch_rows: int) -> Iterator[Any]:
-        start, first_row = 0, self._next_row
-        for group in range(self._file.num_row_groups):
-            if start + (rows := self._file.metadata.row_group(group).num_rows) <= first_row:
-                start += rows
-                continue
-            for batch in self._file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
-                yield batch.slice(min(max(first_row - start, 0), len(batch)))
-                start += len(batch)
-
     def row_group_starts(self) -> list[int]:
         """Return the number of rows before each row group."""
         metadata = self._file.metadata
@@ -144,6 +137,22 @@ class ParquetRows:
 
     def seek(self, offset: Any) -> None:
         self._next_row = offset
+
+
+def _batches(file: Any, first_row: int, batch_rows: int) -> Iterator[Any]:
+    """Yield the rows from `first_row` on.
+
+    As a method, this would form a cycle with its reader, which would keep pyarrow's buffers until a garbage collection.
+    """
+    start = 0
+    for group in range(file.num_row_groups):
+        rows = file.metadata.row_group(group).num_rows
+        if start + rows <= first_row:
+            start += rows
+            continue
+        for batch in file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
+            yield batch.slice(min(max(first_row - start, 0), len(batch)))
+            start += len(batch)
 
 
 def _open_exactly(file: BinaryIO) -> Any:
