@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import permutations
+from random import Random
+from threading import Event
 
 import psycopg
 import pytest
@@ -65,6 +67,53 @@ def test_migration_waits_for_a_backup_without_queueing_for_a_lock(old_url: str, 
                 worker.commit()
         assert not any(migration.done() for migration in migrations)
     assert [migration.result() for migration in migrations] == [None, None]
+
+
+@pytest.mark.parametrize("seconds", [0.1, 0.7, 1, 2, 4.5])
+@pytest.mark.parametrize("backup_at", [-10, 0.2, 3, 1_000])
+def test_migration_ends_beside_overlapping_transactions_but_holds_up_nobody_for_a_backup(seconds, backup_at) -> None:
+    """A model of the locks on a clock of its own. An attempt succeeds if it outlasts the transactions that are open."""
+    rng = Random(seconds)
+    starts = [number * seconds / 8 for number in range(-8, int(1_000 / seconds))]
+    spans = [(start, start + seconds * rng.uniform(0.8, 1.1)) for start in starts]
+    backup_end = backup_at + 60
+    spans.append((backup_at, backup_end))
+    traffic = upgrade._Traffic()
+    now = wasted_s = 0.0
+    while now < 100:
+        held = [(start, end) for start, end in spans if start <= now < end]
+        locks = [upgrade._Lock(str(span), "RowExclusiveLock", "") for span in held]
+        if not traffic.find_lasting(locks, now):
+            wait_s = traffic.wait_ms / 1_000
+            if all(end <= now + wait_s for _, end in held):
+                break
+            wasted_s += wait_s
+            now += wait_s
+        now += upgrade.POLL_INTERVAL_S
+    assert now < 5 * seconds + 3 + (backup_end if backup_at < now else 0)
+    assert wasted_s < 2 * seconds + 2
+
+
+def test_migration_queues_behind_overlapping_transactions_while_a_worker_beats(old_url: str, threads, monkeypatch):
+    """A transaction is always open, and none ends before it has outlasted the usual wait for the locks."""
+    monkeypatch.setattr(upgrade, "LOCK_WAIT_MS", 20)
+    monkeypatch.setattr(upgrade, "POLL_INTERVAL_S", 0.1)
+    is_over = Event()
+
+    def repeat(statement: str, hold_s: float) -> None:
+        with psycopg.connect(old_url) as connection:
+            while not is_over.is_set():
+                connection.execute(statement)
+                is_over.wait(hold_s)
+                connection.commit()
+
+    sessions = [threads.submit(repeat, "SELECT FROM palm_tasks", hold_s) for hold_s in (0.37, 0.43, 0.5)]
+    sessions.append(threads.submit(repeat, "SELECT FROM palm_dispatchers; SELECT FROM palm_tasks", 0.01))
+    try:
+        open_once(old_url)
+    finally:
+        is_over.set()
+    assert [session.result() for session in sessions] == [None] * 4
 
 
 def test_client_with_a_timeout_is_told_what_is_in_the_way(old_url: str) -> None:
