@@ -1,7 +1,8 @@
 """The progress of Django's tasks.
 
 A value that is set in an `atomic` block describes work that may yet be rolled back. It is shown at once, but becomes
-the task's checkpoint only through `on_commit`, so Django drops it together with that work.
+the task's checkpoint only through `on_commit`, so Django drops it together with that work. `palm.django.rollbacks`
+keeps the callback if a rollback has undone nothing.
 
 Two undocumented attributes of a connection save callbacks, and let the task read a value before its commit. Without
 them, each value gets a callback of its own, and the task reads the last committed one.
@@ -16,6 +17,7 @@ from typing import Any, Iterator
 from django.db import connections
 
 from palm.django.control import find_task
+from palm.django.rollbacks import UnlessUndone
 from palm.runtime.user_code.envelope import CURRENT, Envelope, current
 from palm.wire.metadata import decode_progress
 
@@ -28,9 +30,16 @@ _unwarned: set[str] = set()
 def set_progress(value: Any) -> None:
     """Report the running task's progress, which the admin shows within about two seconds.
 
-    In an `atomic` block, the value becomes the task's checkpoint only when the block commits. The function is cheap
-    enough for a tight loop. Outside a task, as in a view or a test, it does nothing. In a thread that the task has
-    started, call it through `contextvars.copy_context().run`.
+    The function is cheap enough for a tight loop. Outside a task, as in a view or a test, it does nothing. In a thread
+    that the task has started, call it through `contextvars.copy_context().run`. Otherwise the worker logs a warning and
+    stores nothing.
+
+    A value that is set in `atomic` blocks is shown at once, except while one holds the write lock of an SQLite journal.
+    It becomes the checkpoint when all of these blocks have ended, if each has committed or has only read. It is dropped
+    if the process dies first, or if a block rolls back and PALM cannot tell that its transaction has only read. That
+    is the case if the transaction has locked rows, has run no query, has had a database error, has `on_commit`
+    callbacks, or is on neither PostgreSQL nor SQLite. As with `on_commit`, your own call of `savepoint_rollback` does
+    not count as a rollback.
 
     Args:
         value: Anything that can be encoded as up to 4 KiB of JSON.
@@ -81,7 +90,7 @@ def get_progress(result: Any = None) -> Any:
     return current().progress if latest is None else decode_progress(latest.encoded)
 
 
-class _Uncommitted:
+class _Uncommitted(UnlessUndone):
     """An `on_commit` callback that makes a value the checkpoint, once each of the connections has committed."""
 
     def __init__(self, message: Envelope, encoded: bytes, blocks: list[Any]) -> None:
@@ -127,7 +136,7 @@ def _latest_uncommitted(blocks: list[Any]) -> _Uncommitted | None:
     """Return the last value that is waiting for a commit."""
     for connection in blocks:
         for callback in _callbacks(connection):
-            if isinstance(callback, _Uncommitted):
+            if isinstance(callback, _Uncommitted) and not callback.is_undone:
                 return callback
     return None
 

@@ -29,6 +29,7 @@ from palm.django.results import (
     to_datetime,
     update,
 )
+from palm.django.rollbacks import watching_rollbacks
 from palm.django.schedules import stored_name
 from palm.django.server import Server, forbid_open_transactions
 from palm.django.statements import abort_statements_if_killed
@@ -166,7 +167,7 @@ def _execute(
         with forbid_open_transactions():  # here too, so that `task_finished` reports the failure
             mark(FUNCTION_MARK)
             try:
-                with warning_of_lost_values(result.id):
+                with warning_of_lost_values(result.id), watching_rollbacks():
                     returned = task.call(*context, *result.args, **result.kwargs)
             finally:
                 mark(OVERHEAD_MARK)

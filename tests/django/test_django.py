@@ -35,9 +35,8 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-@pytest.mark.model
-def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
-    variables = {"PYTHONPATH": str(ROOT), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
+def run_model(name: str, tmp_path: Path, pytestconfig: pytest.Config, **variables: str) -> None:
+    variables |= {"PYTHONPATH": str(ROOT), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = reaches\n")
     options = (
         "-c",
@@ -47,7 +46,22 @@ def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
         "tests.support.rare_states",
         *nested_pytest_options(pytestconfig),
     )
-    run_pytest(tmp_path, *options, str(HERE / "model.py"), **variables)
+    run_pytest(tmp_path, *options, str(HERE / name), **variables)
+
+
+@pytest.mark.model
+def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    run_model("model.py", tmp_path, pytestconfig)
+
+
+@pytest.mark.model
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+def test_model_of_checkpoints(vendor: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": ":memory:"}
+    if vendor == "postgresql":
+        url = urlsplit(request.getfixturevalue("postgres_url"))
+        database |= {"NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port, "USER": url.username}
+    run_model("checkpoints.py", tmp_path, request.config, DATABASE=json.dumps(database))
 
 
 @pytest.mark.long
