@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from importlib.metadata import version
-from typing import Any
+from typing import Any, get_args
 
 from palm.gateway.request_params import AFFINITY, PRIORITY, TIMEOUT
+from palm.tasks.requests import When
 from palm.tasks.states import PUBLIC_STATES
 
 Json = dict[str, Any]
@@ -166,6 +167,7 @@ def _task_paths() -> Json:
         _parameter("query", "keep", "Seconds to keep a task after it has finished", _NUMBER),
         _parameter("header", PRIORITY, "From -100 to 100; higher runs first", {"type": "integer"}),
     ]
+    outcomes = {"type": "string", "enum": list(get_args(When))}
     enqueue = [
         _parameter("path", "route", route, _STRING),
         _parameter("query", "id", "The task's id; the same id enqueues once", _STRING),
@@ -176,6 +178,7 @@ def _task_paths() -> Json:
         _parameter("query", "limit", "How many tasks with the key may run at once", {"type": "integer"}),
         _parameter("query", "unique", "Return a waiting task with this value, route and payload instead", _STRING),
         _parameter("query", "after", "The ids of tasks that must be done first", {"type": "array", "items": _STRING}),
+        _parameter("query", "when", "The outcome of `after` on which the task runs", outcomes),
         *shared,
     ]
     schedule = [

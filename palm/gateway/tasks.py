@@ -32,7 +32,7 @@ from datetime import datetime
 from difflib import get_close_matches
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Mapping
+from typing import Any, Mapping, get_args
 from urllib.parse import quote
 
 from aiohttp import web
@@ -53,7 +53,7 @@ from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
 from palm.tasks import explanations, workers
 from palm.tasks.records import TaskInfo
-from palm.tasks.requests import check_id
+from palm.tasks.requests import When, check_id
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -115,6 +115,10 @@ class TaskRoutes:
             options["limit"] = _whole_number(request, "limit")
             known.append("limit")
         options["after"] = request.query.getall("after", [])
+        if _has_condition(request):
+            _refuse_repeated(request, "when")
+            options["when"] = request.query["when"]
+            known.append("when")
         for parent in options["after"]:
             await self._require_task(request, check_id(parent))
         options |= {
@@ -395,6 +399,20 @@ def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:
         raise BadRequest("a task cannot have affinity, because any instance may claim it: use /call or /stream")
     keep = _seconds(request, "keep")
     return {"priority": request_params.priority(request)} | ({} if keep is None else {"keep": keep})
+
+
+def _has_condition(request: web.Request) -> bool:
+    """Whether the request has the option `when`. Raises BadRequest if it seems to have it under a misspelt name.
+
+    Without `after`, a parameter such as `when=today` is the caller's own, which earlier releases have ignored.
+    """
+    for name, value in request.query.items():
+        is_similar = name != "when" and get_close_matches(name.lower(), ["when"], cutoff=0.7)
+        if is_similar and "after" in request.query and value in ("failed", "ended"):
+            raise BadRequest(f"unknown query parameter {name!r:.80}; did you mean when?")
+    if "when" not in request.query:
+        return False
+    return "after" in request.query or request.query["when"] in get_args(When)
 
 
 def _seconds(request: web.Request, name: str) -> float | None:
