@@ -177,12 +177,7 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     affected tasks that still need a check.
     """
     tx.plan_afresh()
-    unblocked = (
-        f"SELECT {WAITING} FROM palm_tasks WHERE namespace = ? AND key IS NOT NULL AND finished_at IS NULL "
-        f"AND is_blocked = 0 AND key {tx.is_among(f'SELECT key FROM ({_AFFECTED_KEYS}) AS affected')} "
-        f"UNION ALL SELECT {WAITING} FROM palm_tasks WHERE number IN ({_AFFECTED_WITHOUT_KEY})"
-    )
-    tx.notify_waiting(tx.for_tasks(unblocked, numbers, tx.namespace))
+    tx.notify_waiting(tx.for_tasks(_unblocked_query(tx), numbers, tx.namespace))
     affected = tx.for_tasks(
         f"SELECT number, server, needs_check, {IS_UNDECIDED} FROM palm_tasks "
         f"WHERE (needs_check = 1 OR run_when IS NOT NULL) AND number IN ({_AFFECTED})",
@@ -213,6 +208,20 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     if rows:
         tx.notify_finished(oldest_parents)
     return set(left)
+
+
+def _unblocked_query(tx: TaskTransaction) -> str:
+    """Return the query for the affected tasks without a key, and for the unblocked tasks of the affected keys."""
+    is_unblocked = "key IS NOT NULL AND finished_at IS NULL AND is_blocked = 0"
+    keys = f"SELECT key FROM ({_AFFECTED_KEYS}) AS affected"
+    if tx.dialect == "sqlite":
+        # With `key IN`, SQLite reads the tasks of all keys. CROSS JOIN makes it start from the affected ones.
+        tables = f"(SELECT ? AS own_namespace, key AS affected_key FROM ({keys})) CROSS JOIN palm_tasks"
+        of_keys = f"FROM {tables} WHERE namespace = own_namespace AND {is_unblocked} AND key = affected_key"
+    else:
+        of_keys = f"FROM palm_tasks WHERE namespace = ? AND {is_unblocked} AND key {tx.is_among(keys)}"
+    without_key = f"FROM palm_tasks WHERE number IN ({_AFFECTED_WITHOUT_KEY})"
+    return f"SELECT {WAITING} {of_keys} UNION ALL SELECT {WAITING} {without_key}"
 
 
 def missing_parent(tx: TaskTransaction, number: int) -> str | None:
@@ -280,6 +289,21 @@ def past_deadline(tx: TaskTransaction, server: str) -> list[int]:
         f"ORDER BY start_by LIMIT {MAX_SWEEP_TASKS}"
     )
     return first_column(tx.execute(sql, [tx.namespace, server, tx.now]))
+
+
+def servers_past_deadline(tx: TaskTransaction) -> list[str]:
+    """List the servers for which `past_deadline` has tasks. This costs one index lookup for each that has deadlines."""
+    sql = (
+        f"SELECT server, start_by FROM palm_tasks WHERE namespace = ? AND server > ? AND {CAN_EXPIRE} "
+        "ORDER BY server, start_by LIMIT 1"
+    )
+    late = []
+    server = ""
+    while rows := tx.execute(sql, [tx.namespace, server]):
+        [(server, start_by)] = rows
+        if start_by <= tx.now:
+            late.append(server)
+    return late
 
 
 def expire(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:

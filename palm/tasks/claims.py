@@ -20,6 +20,8 @@ from palm.tasks import blocking
 from palm.tasks.notices import CHECK
 from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
+from palm.tasks.snoozes import earliest_ready_at
+from palm.tasks.states import IS_NOT_NEEDED
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
 
 SUSPECT_CRASHES = 2
@@ -111,18 +113,22 @@ class Claims:
         limit: int,
         where: str = "TRUE",
         *values: object,
-        order: str = "",
+        by_turn: bool = False,
     ) -> list[Row]:
-        """Lock and return the lane's first ready tasks from row number `first` on. A paused lane counts as empty."""
-        # The query uses a range because `queue = ?` can make PostgreSQL scan the primary key, with all finished tasks.
-        of_lane, by_number = "queue >= ? AND queue <= ? AND resume_stage = ?", "queue, number"
-        if lane.stage:
-            of_lane += f" AND resume_stage > 0 AND is_split = {lane.is_split}"
-            by_number = "queue, resume_stage, is_split, number"
+        """Lock and return the lane's first ready tasks from row number `first` on. A paused lane counts as empty.
+
+        With `by_turn`, the tasks that have waited longest come first, and `where` must include `HAS_LIMIT`.
+        """
+        table = "palm_tasks"
+        of_lane, order = _lane_clauses(lane)
+        if by_turn:
+            order = "due_at, number"
+            if tx.dialect == "sqlite":  # it has no statistics, and would sort all ready tasks
+                table += " INDEXED BY palm_tasks_by_turn"
         return tx.execute(
-            f"SELECT {columns} FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
+            f"SELECT {columns} FROM {table} WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
             f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
-            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order or by_number} LIMIT ? {tx.skip_locked}",
+            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ? {tx.skip_locked}",
             [
                 *self._server_key,
                 lane.key,
@@ -157,7 +163,7 @@ class Claims:
             return self.select_ready(tx, columns, lane, first, limit, where, *values)
         is_limited = f"{where} AND {HAS_LIMIT}"
         limited = self.select_ready(
-            tx, f"due_at, {columns}", lane, first, limit, is_limited, *values, lane.key, order="due_at, number"
+            tx, f"due_at, {columns}", lane, first, limit, is_limited, *values, lane.key, by_turn=True
         )
         before = [row[1:] for row in limited if row[0] < plain_turn_at]
         if len(before) == limit:
@@ -168,6 +174,13 @@ class Claims:
             self.plain_turn_at[lane] = tx.now
         behind = [row[1:] for row in limited[len(before) :]]
         return [*before, *plain, *behind][:limit]
+
+    def oldest_wait(self, tx: TaskTransaction, lane: Lane) -> float:
+        """Return the earliest time at which one of the lane's next tasks became ready, or infinity if it has none."""
+        of_lane, by_number = _lane_clauses(lane)
+        ready = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND holder IS NULL"
+        values: list[object] = [*self._server_key, lane.key, lane.key, lane.stage]
+        return earliest_ready_at(tx, f"{ready} ORDER BY {by_number}", values)
 
     def claim(
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str = "TRUE", *values: object
@@ -322,7 +335,7 @@ class Claims:
                 stored = tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload
                 row = *stored, FAILED_STAGE if is_past_once else None, *last
                 if outcome.is_snooze:
-                    snoozed.append(row)
+                    snoozed.append((stored[0], *row))
                 elif retry.tries == claim.failed_tries:  # a wait for a deploy, so the function has not started
                     waiting.append(row)
                 else:
@@ -336,7 +349,8 @@ class Claims:
             f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
         )
         _update(tx, f"{delay}, start_by = NULL, crashes = 0, {shared}", retried)
-        _update(tx, f"{delay}, start_by = NULL, crashes = 0, attempts = attempts - 1, {shared}", snoozed)
+        snooze = f"not_before = ?, {delay}, attempts = attempts - 1"  # see `IS_SNOOZED`
+        _update(tx, f"{snooze}, start_by = NULL, crashes = 0, {shared}", snoozed)
         _update(tx, f"{delay}, {shared}", waiting)
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
@@ -440,7 +454,8 @@ class Claims:
     def _release(self, tx: TaskTransaction, where: str, *values: object) -> list[int]:
         """Clear the holder of the tasks that match, and return those tasks."""
         numbers = first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} {tx.skip_locked}", values))
-        changes = f"{_RELEASE}, needs_check = CASE WHEN key IS NULL THEN needs_check ELSE 1 END"
+        holds_up_nothing = f"key IS NULL AND {IS_NOT_NEEDED}"
+        changes = f"{_RELEASE}, needs_check = CASE WHEN {holds_up_nothing} THEN needs_check ELSE 1 END"
         return tx.update_waiting(changes, numbers)
 
     def release_suspect(self, tx: TaskTransaction) -> None:
@@ -459,6 +474,15 @@ class Claims:
         if rows and rows[0][0] == "suspect":
             sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
             tx.update_waiting("state = 'ready', due_at = ?", first_column(tx.execute(sql, [rows[0][1]])), tx.now)
+
+
+def _lane_clauses(lane: Lane) -> tuple[str, str]:
+    """Return the SQL condition for a lane's tasks, which takes its key twice and then its stage, and their order."""
+    # The condition is a range because `queue = ?` can make PostgreSQL scan the primary key, with all finished tasks.
+    of_lane = "queue >= ? AND queue <= ? AND resume_stage = ?"
+    if not lane.stage:
+        return of_lane, "queue, number"
+    return f"{of_lane} AND resume_stage > 0 AND is_split = {lane.is_split}", "queue, resume_stage, is_split, number"
 
 
 def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:

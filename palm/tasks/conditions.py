@@ -4,8 +4,10 @@ Such a task is *undecided* for as long as it has `run_when`, and a trigger keeps
 then. Its parents are listed in `when_ids`, and later in `palm_task_parents`, which only keeps them readable. They are
 never in `after_ids` or `palm_task_dependencies`, through which `blocking` and earlier releases would fail the task.
 
-An undecided task *awaits* one parent, the newest that is unfinished, and marks it with `is_watched`. Whoever ends that
-parent then calls `decide` again. Earlier releases do not, so dispatchers also go through all undecided tasks.
+A parent has *ended* once it has finished and its function has returned, which is later after a cancellation or a
+timeout. An undecided task *awaits* one parent, the newest that has not ended, and marks it with `is_watched`. Whoever
+finishes that parent, or clears its `holder`, then calls `decide` again. Earlier releases do not, so dispatchers also go
+through all undecided tasks.
 """
 
 from __future__ import annotations
@@ -25,11 +27,18 @@ _PARENT_NUMBER = (
 
 _PARENTS = "FROM palm_task_parents AS edge WHERE edge.task = task.number"
 _PARENT_STATE = "(SELECT state FROM palm_tasks WHERE number = edge.parent)"
-_AWAITED = f"(SELECT parent {_PARENTS} AND {_PARENT_STATE} NOT IN {FINAL_STATES} ORDER BY parent DESC LIMIT 1)"
+_IS_ACTIVE = (
+    f"(SELECT state NOT IN {FINAL_STATES} OR COALESCE(holder, key_holder) IS NOT NULL FROM palm_tasks "
+    "WHERE number = edge.parent)"
+)
+_AWAITED = f"(SELECT parent {_PARENTS} AND {_IS_ACTIVE} ORDER BY parent DESC LIMIT 1)"
+_NEEDS_WATCH = f"(SELECT is_watched = 0 AND finished_at IS NULL FROM palm_tasks WHERE number = {_AWAITED})"
+"""A parent that has finished needs no mark, because clearing a `holder` always leads to a check."""
+
 _MUST_RUN = f"run_when = 'ended' OR EXISTS (SELECT 1 {_PARENTS} AND {_PARENT_STATE} IN ('failed', 'cancelled'))"
 
 _LOOK = (
-    f"SELECT number, when_ids IS NOT NULL, {_AWAITED}, (SELECT is_watched FROM palm_tasks WHERE number = {_AWAITED}), "
+    f"SELECT number, when_ids IS NOT NULL, {_AWAITED}, {_NEEDS_WATCH}, "
     f"CASE WHEN {_AWAITED} IS NULL THEN {_MUST_RUN} END FROM palm_tasks AS task WHERE number {{numbers}}"
 )
 
@@ -41,14 +50,14 @@ def decide(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     """
     new, to_run, to_skip = list[int](), list[int](), list[int]()
     unwatched: dict[int, int] = {}
-    for number, is_new, awaited, is_watched, must_run in tx.for_tasks(_LOOK, numbers):
+    for number, is_new, awaited, needs_watch, must_run in tx.for_tasks(_LOOK, numbers):
         if is_new:
             new.append(number)
         elif awaited is None and must_run:
             to_run.append(number)
         elif awaited is None:
             to_skip.append(number)
-        elif not is_watched:
+        elif needs_watch:
             unwatched[number] = awaited
     _update(tx, "is_watched = 1", set(unwatched.values()), where="finished_at IS NULL")
     done = "state = 'done', finished_at = ?, due_at = ? + keep_s, result_count = 0"
@@ -89,6 +98,16 @@ def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
         "WHERE when_ids IS NOT NULL AND number {numbers}",
         numbers,
     )
+
+
+def keep_if_running(tx: TaskTransaction, number: int) -> None:
+    """Make a deletion keep this task's row, if its function is running and an undecided task must wait for that."""
+    has_undecided_child = (
+        "EXISTS (SELECT 1 FROM palm_task_parents AS edge WHERE edge.parent = palm_tasks.number "
+        f"AND (SELECT {IS_UNDECIDED} FROM palm_tasks WHERE number = edge.task))"
+    )
+    sql = f"UPDATE palm_tasks SET is_watched = 1 WHERE number = ? AND holder IS NOT NULL AND {has_undecided_child}"
+    tx.execute(sql, [number])
 
 
 def _update(

@@ -123,7 +123,7 @@ class Dispatcher:
         """The time on the host's clock (ns) until which functions may start."""
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer = SweepTimer()
-        self._due_timer = DueTimer(self._server)
+        self._due_timer = DueTimer(self._server, self._lanes.oldest_wait)
         self._settler = Settler(self._server, self._transaction)
         self._must_scan = False
         """Whether there may be ready or delayed tasks that `_lanes` and `_due_timer` do not know about."""
@@ -320,6 +320,7 @@ class Dispatcher:
                 self._due_timer.fire(tx)
                 local = self._claim_for(tx, offers)
                 sent = {lane: self._pass_on(tx, lane, plans.get(lane)) for lane in remote}
+                self._due_timer.queue_snoozed(tx)
         except PalmError:
             self._held.on_failed_commit()
             raise

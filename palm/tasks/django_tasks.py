@@ -23,6 +23,7 @@ from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.records import Lane
+from palm.tasks.snoozes import earliest_ready_at
 from palm.tasks.transaction import TaskTransaction
 
 CHILD_POLL_S = 0.05
@@ -71,6 +72,8 @@ class DjangoTasks:
         self._loaded_schedules: deque[DeclaredSchedule] = deque()
         self._awaited_until: dict[Lane, float] = {}
         """The lanes whose next task is waiting for a child process. Those of lower priority wait too."""
+        self._stalled_names: dict[Lane, set[str]] = {}
+        """The names that each lane's last claim has passed over, because of a pause, a rate or a missing child."""
         for name in sorted(set(project.schedules.values())):
             self.children.preload(name, self._on_loaded)
 
@@ -94,6 +97,7 @@ class DjangoTasks:
         for other, until in self._awaited_until.items():
             if other.queue.priority > lane.queue.priority and until > tx.now:
                 return [], first, tx.now + CHILD_POLL_S
+        self._stalled_names.pop(lane, None)
         head = self._claims.select_next(tx, "number, name, crashes", lane, first, count)
         if not head:
             return [], first, inf
@@ -109,6 +113,19 @@ class DjangoTasks:
         claims = [claim for number in chosen for claim in self._claims.claim_listed(tx, lane, [number])]
         return claims, head[0][0], more_at
 
+    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> float:
+        """Like `Claims.oldest_wait`, for a snoozed task with this name. Other names count only if they can start."""
+        ignored = self._stalled_names.get(lane, set()) - {name}
+        if not ignored:
+            return self._claims.oldest_wait(tx, lane)
+        values = [tx.namespace, self._instance.name, lane.key]
+        of_name = f"{_OF_LANE} AND name = ? AND holder IS NULL ORDER BY number"
+        earliest = inf
+        for _, other in self._first_of_each_name(tx, values):
+            if other not in ignored:
+                earliest = min(earliest, earliest_ready_at(tx, of_name, [*values, other]))
+        return earliest
+
     def _rate_of(self, name: str) -> float:
         options = self.children.options_of(name)
         return options.rate if options else 0.0
@@ -121,6 +138,7 @@ class DjangoTasks:
         values = [tx.namespace, self._instance.name, lane.key]
         heads: list[tuple[float, int, str]] = []
         turns: dict[str, Iterator[Row]] = {}
+        stalled = self._stalled_names[lane] = set(paused)
 
         def add_next(name: str, number: int) -> None:
             """Add the name's next task to `heads`: the first from this row number on, unless tasks take turns."""
@@ -139,6 +157,7 @@ class DjangoTasks:
             rate = self._rate_of(name)
             if rate and (start := self._rates.next_start(tx, name, rate)) > tx.now:
                 more_at = min(more_at, start)
+                stalled.add(name)
                 continue
             # Once a task that has crashed finds no child, look only for those of its name that have not crashed.
             also = "AND crashes = 0" if skipped.count(Wanted(name, True)) >= count else ""
@@ -161,6 +180,7 @@ class DjangoTasks:
                 awaited.append(task)
             else:
                 skipped.append(task)
+                stalled.add(name)
                 if not crashes:
                     continue
             add_next(name, number + 1)
@@ -178,8 +198,11 @@ class DjangoTasks:
             f"SELECT due_at, number {of_name} AND resume_stage = ? AND {HAS_LIMIT} ORDER BY due_at, number LIMIT ?",
             [*values, lane.stage, lane.key, count],
         )
+        plain_turn_at = self._claims.plain_turn_at[lane]
+        if len(limited) == count and limited[-1][0] < plain_turn_at:
+            return limited  # the search for the others may read all tasks with a limit
         plain = tx.execute(f"SELECT number {of_name} AND key_limit IS NULL ORDER BY number LIMIT ?", [*values, count])
-        return sorted([*limited, *((self._claims.plain_turn_at[lane], number) for (number,) in plain)])
+        return sorted([*limited, *((plain_turn_at, number) for (number,) in plain)])
 
     def _first_of_each_name(self, tx: TaskTransaction, values: Sequence[str]) -> list[tuple[int, str]]:
         """Return the row number of each name's oldest ready task. This costs one index lookup for each name."""

@@ -23,6 +23,11 @@ MAX_HOLDERS = 50
 MAX_NAMED_HOLDERS = 3
 """How many holders of its key the explanation of a waiting task names."""
 
+_OVERDUE_PARENT = (
+    "SELECT id, holder FROM palm_tasks WHERE number IN (SELECT parent FROM palm_task_parents WHERE task = ?) "
+    "AND finished_at IS NOT NULL AND holder IS NOT NULL LIMIT 1"
+)
+
 
 class Holder(NamedTuple):
     """A task whose function has not returned, and holds up other work. `id` is "" if the task was deleted.
@@ -85,6 +90,11 @@ def _why_held(table: TaskTable, info: TaskInfo) -> str:
         [(count, first)] = tx.execute(
             "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
         )
+        overdue = tx.execute(_OVERDUE_PARENT, [number]) if when else []
+    if overdue:
+        [(parent, instance)] = overdue
+        task = "a deleted task" if is_deleted(parent) else f"task {parent!r}"
+        return f"it is waiting for the function of {task} in its after= to return on {instance}"
     if when is not None:
         return "it is waiting for the tasks in its after= to end, and for a dispatcher that supports when="
     if info.is_blocked and (count or key is None):

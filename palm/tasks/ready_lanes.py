@@ -88,6 +88,12 @@ class ReadyLanes:
                 self._first[lane] = min(first, self._first[lane])
                 self.pending[lane] = None
 
+    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> float:
+        """Return since when the tasks have been ready that go before a snoozed task with this Django name."""
+        if self._django is not None:
+            return self._django.oldest_wait(tx, lane, name)
+        return self._claims.oldest_wait(tx, lane)
+
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:

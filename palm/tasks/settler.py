@@ -22,14 +22,20 @@ class Settler:
         """The row number from which there may be tasks to settle, or None if there are none."""
         self._undecided_from = 0
         """The row number from which the next search looks at the tasks with `when`."""
-        self._must_expire = False
-        """Whether there may be waiting tasks whose time to start has passed."""
+        self._late_servers: list[str] = []
+        """The servers that may have waiting tasks whose time to start has passed. They include other servers, which
+        may be down while this one has the tasks that run after a failure.
+        """
         self._must_delete = False
         """Whether there may be finished tasks whose retention period has passed."""
 
     @property
     def has_work(self) -> bool:
-        return self._must_delete or self._must_expire or self._check_from is not None
+        return self._must_delete or self._has_tasks_to_find
+
+    @property
+    def _has_tasks_to_find(self) -> bool:
+        return bool(self._late_servers) or self._check_from is not None
 
     def on_unchecked(self, first: int) -> None:
         """Take note of tasks to settle, from this row number on."""
@@ -40,12 +46,12 @@ class Settler:
         """Find the work that no notice has announced."""
         self._undecided_from = conditions.decide_some(tx, self._undecided_from)
         self._check_from = min(blocking.unchecked(tx, 0), default=None)
-        self._must_expire = bool(blocking.past_deadline(tx, self._server))
+        self._late_servers = blocking.servers_past_deadline(tx)
         self._must_delete = bool(timers.past_keep(tx, self._server, 1))
 
     def work(self, numbers: Collection[int]) -> None:
         """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
-        if numbers or self._must_expire or self._check_from is not None:
+        if numbers or self._has_tasks_to_find:
             self._settle(numbers)
         if self._must_delete:
             with self._transaction() as tx:
@@ -55,11 +61,13 @@ class Settler:
         """Act on the state of these tasks, and on one batch each of the unchecked and the late tasks."""
         unchecked: list[int] = []
         late: list[int] = []
-        if self._must_expire or self._check_from is not None:
+        if self._has_tasks_to_find:
             with self._transaction() as tx:
                 if self._check_from is not None:
                     unchecked = blocking.unchecked(tx, self._check_from)
-                if self._must_expire or unchecked:
+                if self._late_servers:
+                    late = blocking.past_deadline(tx, self._late_servers[-1])
+                elif unchecked:
                     late = blocking.past_deadline(tx, self._server)
                 numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
                 if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
@@ -67,4 +75,7 @@ class Settler:
         blocking.settle(self._transaction, numbers)
         # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
         self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None
-        self._must_expire = len(late) == MAX_SWEEP_TASKS
+        if len(late) == MAX_SWEEP_TASKS:
+            self._late_servers = self._late_servers or [self._server]
+        elif self._late_servers:
+            self._late_servers.pop()

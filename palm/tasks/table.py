@@ -21,6 +21,7 @@ from palm.errors import (
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, confirmed_reads
 from palm.tasks import blocking, conditions
+from palm.tasks.compensations import Compensation, compensations_of
 from palm.tasks.insertion import Insertion
 from palm.tasks.notices import CANCELLED, work_channel
 from palm.tasks.records import (
@@ -183,6 +184,21 @@ class TaskTable:
                 routes |= dependents
         return set(routes.values())
 
+    def compensations(self, ids: Collection[str]) -> list[Compensation]:
+        """List the `when` tasks that have followed the failure of a task which `replay` would queue for these ids."""
+        with self.transaction() as tx:
+            rows = [self.find(tx.raw, id, f"number, {blocking.CAN_BE_REPLAYED}") for id in ids]
+            return compensations_of(tx, [number for number, can_be_replayed in rows if can_be_replayed])
+
+    def compensations_of_failed(self, server: str | None = None, function: str = "") -> list[Compensation]:
+        """Like `compensations`, for the tasks that `replay_failed` would queue."""
+        numbers = self._numbers(["failed"], server, function, blocking.CAN_BE_REPLAYED)
+        found: list[Compensation] = []
+        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+            with self.transaction() as tx:
+                found += compensations_of(tx, numbers[start : start + MAX_SWEEP_TASKS])
+        return list(dict.fromkeys(found))  # a dependent can be reached from several batches
+
     def replay_failed(self, server: str | None = None, function: str = "") -> int:
         """Queue the failed tasks that match again, except cancelled ones and those that `replay` refuses. Returns how
         many there were.
@@ -198,6 +214,7 @@ class TaskTable:
         """Delete a task, which also cancels it."""
         with self.transaction() as tx:
             number, server = self.find(tx.raw, id, "number, server")
+            conditions.keep_if_running(tx, number)
             tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
             # The trigger `palm_guard_delete` keeps the row of a watched task.
             watched = first_column(tx.execute("SELECT number FROM palm_tasks WHERE number = ?", [number]))

@@ -5,9 +5,10 @@ The column `due_at` is the time at which a delayed task becomes ready, or at whi
 
 from __future__ import annotations
 
-from math import inf
+from math import inf, nextafter
 
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
+from palm.tasks.snoozes import IS_SNOOZED, OldestWait, Snoozes
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 
@@ -17,19 +18,23 @@ MAX_DELETED_TASKS = 500
 FAILED_ROW_S = 300.0
 """How long the row of a failed task stays in the table whatever its `keep`, so that monitoring sees the failure."""
 
+SNOOZED_POLL_S = 0.5
+"""How often to look whether the tasks ahead of a snoozed one are gone. No notice says that another has claimed them."""
+
 _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
 
 
 class DueTimer:
     """A dispatcher's knowledge of when its server's next delayed task or schedule is due."""
 
-    def __init__(self, server: str) -> None:
+    def __init__(self, server: str, oldest_wait: OldestWait) -> None:
         self.due_at = inf
         self.declared = ""
         """The schedules that this Django worker declares, and so may fire. See `Declarations.text`."""
         self._server = server
         self._since = 0.0
-        """The time before which all delayed tasks have been made ready."""
+        """The time before which all delayed tasks have been made ready, or are known to `_snoozes`."""
+        self._snoozes = Snoozes(server, oldest_wait)
 
     def on_delayed(self, due_at: float) -> None:
         self.due_at = min(self.due_at, due_at)
@@ -37,13 +42,29 @@ class DueTimer:
 
     def fire(self, tx: TaskTransaction) -> None:
         """Start what is due, if anything is."""
-        if self.due_at <= tx.now:
-            self._since = start_due(tx, self._server, self._since, self.declared)
-            self.poll(tx)
+        if self.due_at > tx.now:
+            return
+        enqueue_due_schedules(tx, self._server, self.declared)
+        last_snoozed_at = self._snoozes.find_due(tx, self._since)
+        due_times = _start_due(tx, self._server, self._since)
+        if due_times:
+            self._since = due_times[-1]
+        if len(due_times) < MAX_SWEEP_TASKS:
+            # Snoozed tasks stay in the index, so move past them. Otherwise the timer would fire again at once.
+            self._since = max(self._since, nextafter(last_snoozed_at, inf))
+        self.poll(tx)
+
+    def queue_snoozed(self, tx: TaskTransaction) -> None:
+        """Make the snoozed tasks ready whose turn has come. Call this after the transaction's claims."""
+        self._snoozes.queue_in_turn(tx)
+        if self._snoozes.are_waiting:
+            self.due_at = min(self.due_at, tx.now + SNOOZED_POLL_S)
 
     def poll(self, tx: TaskTransaction) -> None:
         """Find the next due time, from the remembered position on."""
         self.due_at = next_due(tx, self._server, self._since, self.declared)
+        if self._snoozes.are_waiting:
+            self.due_at = min(self.due_at, tx.now + SNOOZED_POLL_S)
 
     def scan(self, tx: TaskTransaction) -> None:
         """Find the next due time without relying on notices."""
@@ -62,16 +83,15 @@ def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> f
     return min([next_schedule_at(tx, server, declared), *(due_at for (due_at,) in rows)])
 
 
-def start_due(tx: TaskTransaction, server: str, since: float, declared: str) -> float:
-    """Fire the schedules that are due, and mark delayed tasks as ready. Returns the next call's `since`."""
-    enqueue_due_schedules(tx, server, declared)
+def _start_due(tx: TaskTransaction, server: str, since: float) -> list[float]:
+    """Mark a batch of delayed tasks as ready, except those that have snoozed. Returns their due times, in order."""
     rows = tx.execute(
         f"SELECT number, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
-        f"ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
+        f"AND NOT {IS_SNOOZED} ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
         [tx.namespace, server, since, tx.now],
     )
     tx.update_waiting("state = 'ready'", first_column(rows))
-    return rows[-1][1] if rows else since
+    return [due_at for _, due_at in rows]
 
 
 def past_keep(tx: TaskTransaction, server: str, limit: int) -> list[int]:

@@ -44,6 +44,8 @@ class Task:
     is_undecided: bool = False
     """Whether it has a `when`, and its parents have yet to end."""
     is_deleted: bool = False
+    is_snoozed: bool = False
+    """Whether it has snoozed, and has not been ready since."""
     has_used_turn: bool = False
     """Whether it has been claimed since it was last unblocked."""
     visiting: str | None = None
@@ -86,6 +88,15 @@ class Task:
     @property
     def is_unfinished(self) -> bool:
         return self.finished_at is None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has finished, and its function has returned."""
+        return not self.is_unfinished and not self.claim
+
+    @property
+    def ready_at(self) -> float:
+        return max(self.due_at, self.enqueued_at)
 
     @property
     def input(self) -> tuple[bytes, ...]:
@@ -151,15 +162,34 @@ class PlainTable:
         return [task for task in twins if task.enqueued_at == twins[-1].enqueued_at]
 
     def counts(self, server: str) -> Counter[str]:
-        tasks = [task for task in self.tasks if task.server == server and not task.is_deleted]
-        names = {"scheduled": "delayed", "ready": "waiting", "suspect": "waiting"}
-        return Counter(names.get(task.state, task.state) for task in tasks if task.kept_until > self.now)
+        counts = Counter[str]()
+        for task in self.tasks:
+            if task.server != server or task.is_deleted or task.kept_until <= self.now:
+                continue
+            if task.state == "scheduled" and (task.is_blocked or task.due_at > self.now):
+                counts["delayed"] += 1
+            elif task.state == "cancelled":
+                counts["cancelled"] += 1
+            else:
+                counts[task.public_state] += 1
+        return counts
+
+    def compensations(self, tasks: list[Task]) -> set[tuple[Task, Task]]:
+        """Return each task that a replay of these would queue, with each `when` task that has followed its failure."""
+        found = set()
+        replayed = self.with_dependents(tasks)
+        for task in self.tasks:
+            never_ran = task.state == "cancelled" and task.started_at is None
+            if task.when != "done" and not (task.is_undecided or task.is_deleted or never_ran):
+                found |= {(parent, task) for parent in task.parents if parent in replayed}
+        return found
 
     # -- changes ------------------------------------------------------------------------------------------------------
 
     def finish(self, task: Task, error: type | None) -> None:
         task.state = {None: "done", palm.JobCancelled: "cancelled"}.get(error, "failed")
         task.error, task.finished_at, task.visiting, task.is_blocked = error, self.now, None, False
+        task.is_snoozed = False
 
     def record_try(self, task: Task, error: type, instance: str = "") -> None:
         task.tries.append(Try(self.now, instance or task.dispatcher, error, task.started_at))
@@ -236,8 +266,11 @@ class PlainTable:
             has_failure = any(parent.public_state == "failed" for parent in task.parents)
             if task.is_unfinished and task.when == "done" and has_failure:
                 self.finish(task, palm.DependencyFailed)
-            elif task.is_unfinished and task.is_undecided and not any(one.is_unfinished for one in task.parents):
-                self.decide(task, has_failure)
+            elif task.is_unfinished and task.is_undecided:
+                if all(parent.has_ended for parent in task.parents):
+                    self.decide(task, has_failure)
+                elif not any(parent.is_unfinished for parent in task.parents):
+                    reach("a condition waits for a function to return")
 
     def decide(self, task: Task, has_failure: bool) -> None:
         task.is_undecided = False
@@ -267,8 +300,28 @@ class PlainTable:
                     keys_in_demand |= {task.key} - {None}
                 else:
                     task.is_blocked = task.has_used_turn = False
-            if task.state == "scheduled" and not task.is_blocked and task.due_at <= self.now:
+                    task.due_at = max(task.due_at, self.now)
+            if task.state == "scheduled" and not (task.is_blocked or task.is_snoozed) and task.due_at <= self.now:
                 task.state = "ready"
+
+    def wake_snoozed(self, still_scheduled: set[str]) -> None:
+        """Queue each snoozed task whose lane has no task that was ready before it. Several may be queued together, so
+        follow the journal's `still_scheduled` in that.
+        """
+        due = [task for task in self.tasks if task.is_snoozed and task.due_at <= self.now]
+        woken = [task for task in due if task.id not in still_scheduled]
+        for task in woken:
+            assert not self._has_task_ahead(task), f"{task.id} has overtaken a task that was ready before it"
+        for task in woken:
+            task.state, task.is_snoozed = "ready", False
+        for task in due:
+            if task.is_snoozed:
+                reach("a snoozed task waits behind others")
+                assert self._has_task_ahead(task), f"{task.id} waits for nothing"
+
+    def _has_task_ahead(self, task: Task) -> bool:
+        same_lane = [other for other in self.tasks if (other.server, other.lane) == (task.server, task.lane)]
+        return any(other.state == "ready" and not other.claim and other.ready_at < task.due_at for other in same_lane)
 
     def _has_turn(self, task: Task, still_blocked: set[str]) -> bool:
         if task.key is None:

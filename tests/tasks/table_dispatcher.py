@@ -7,7 +7,6 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
-from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -38,9 +37,9 @@ class MemoryDatabase:
     dialect, url = "sqlite", "sqlite://"
 
     def connect(self) -> SqliteConnection:
-        raw = sqlite3.connect(":memory:", isolation_level=None, cached_statements=1_000)
-        raw.execute("PRAGMA foreign_keys = ON")
-        return SqliteConnection(raw, self.url, print)
+        self.raw = sqlite3.connect(":memory:", isolation_level=None, cached_statements=1_000)
+        self.raw.execute("PRAGMA foreign_keys = ON")
+        return SqliteConnection(self.raw, self.url, print)
 
 
 def start_afresh(journal: Journal) -> None:
@@ -60,7 +59,7 @@ class TableDispatcher:
         self.claims, self.roster = Claims(namespace, server, id), Roster(server, id, "machine")
         self.lanes = ReadyLanes(self.claims)
         self.notices = [""]
-        self.due_at, self.due_since = inf, 0.0
+        self.timer = timers.DueTimer(server, self.lanes.oldest_wait)
         self.beat()
 
     @contextmanager
@@ -76,12 +75,16 @@ class TableDispatcher:
     def settle(self, numbers: list[int]) -> None:
         blocking.settle(self.transaction, numbers)
 
+    def queue_snoozed(self) -> None:
+        with self.transaction() as tx:
+            self.timer.queue_snoozed(tx)
+
     def sweep(self) -> None:
         self.notices += ["", f"{notices.CHECK} 0"]
 
     @property
     def has_work(self) -> bool:
-        return bool(self.notices) or self.due_at <= Clock.now
+        return bool(self.notices) or self.timer.due_at <= Clock.now
 
     def work(self) -> None:
         """Act on the notices and on the tasks that are due."""
@@ -92,7 +95,7 @@ class TableDispatcher:
                 case [notices.READY, first, tag]:
                     must_scan |= not self.lanes.on_ready(int(first), tag)
                 case [notices.DUE, at]:
-                    self.due_at, self.due_since = min(self.due_at, float(at)), min(self.due_since, float(at))
+                    self.timer.on_delayed(float(at))
                 case [notices.CHECK, first]:
                     check_from.append(int(first))
                 case []:
@@ -100,9 +103,7 @@ class TableDispatcher:
         with self.transaction() as tx:
             if must_scan:
                 self.lanes.scan(tx)
-                self.due_at, self.due_since = timers.next_due(tx, self.server, 0, ""), 0
-            if self.due_at <= tx.now:
-                self.due_since = timers.start_due(tx, self.server, self.due_since, "")
-                self.due_at = timers.next_due(tx, self.server, self.due_since, "")
+                self.timer.scan(tx)
+            self.timer.fire(tx)
             unchecked = blocking.unchecked(tx, min(check_from)) if check_from else []
         self.settle(unchecked)

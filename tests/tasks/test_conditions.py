@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
+
 import psycopg
 import pytest
 
 import palm
+from palm.cli.main import main
 from palm.errors import BadRequest
 from palm.testing import Simulation, simulate
 from tests.released.test_together import released, releases_from
@@ -54,6 +57,81 @@ def test_task_reads_the_error_of_a_parent_whose_replay_does_not_repeat_it() -> N
         shipping.replay()
         sim.run(5)
         assert refund.result(returns=str) == "1: no van" and len(shipping.info().tries) == 2
+
+
+class Bank(palm.RegisteredServer):
+    """Its functions cannot be interrupted, and take the given number of seconds."""
+
+    def charge(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    @palm.function(timeout=2)
+    def charge_in_time(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+@pytest.mark.parametrize("when", ["failed", "ended"])
+@pytest.mark.parametrize("ending", ["cancel", "time out", "delete", "cancel delete"])
+def test_task_starts_when_the_function_of_its_parent_has_returned(
+    steps_sim: Simulation, when: str, ending: str
+) -> None:
+    steps_sim.serve(Bank, name="bank")
+    client = steps_sim.client()
+    charge = client.enqueue("bank.charge_in_time" if ending == "time out" else "bank.charge", 8)
+    newer_parent = client.enqueue("steps.run", 4)
+    refund = client.enqueue("steps.note", 0, after=[charge, newer_parent], when=when)
+    while charge.state != "running":
+        steps_sim.run(0.1)
+    returns_at = charge.info().started_at + 8
+    for operation in ending.split() if ending != "time out" else ():
+        getattr(charge, operation)()
+    with pytest.raises(palm.WaitTimeout, match="waiting for the function of .* to return"):
+        refund.result(timeout=5)
+    refund.result()
+    assert 0 <= refund.info().started_at - returns_at < 0.2
+
+
+def test_task_starts_when_the_only_worker_of_its_cancelled_parent_has_died(steps_sim: Simulation) -> None:
+    steps_sim.serve(Bank, name="bank")
+    client = steps_sim.client()
+    charge = client.enqueue("bank.charge", 1_000)
+    refund = client.enqueue("steps.note", 0, after=charge, when="failed")
+    steps_sim.run(5)
+    charge.cancel()
+    steps_sim.run(40)
+    assert refund.state == "waiting"
+    steps_sim.crash("bank[0]")
+    assert refund.result(timeout=40, returns=float) == 0
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_parent_that_expires_without_a_server_releases_its_task(steps_sim: Simulation, is_direct: bool) -> None:
+    """No client reads the parent, which would expire it too."""
+    client = steps_sim.client()
+    client.enqueue("absent.ship", 0, expires=1_000)
+    parent = client.enqueue("down.ship", 0, expires=5)
+    if not is_direct:
+        parent = client.enqueue("down.confirm", 0, after=parent)
+    client.enqueue("steps.note", 0, id="refund", after=parent, when="failed")
+    steps_sim.run(4)
+    assert started() == []
+    steps_sim.run(8)
+    assert started() == ["refund"]
+
+
+def test_replay_from_the_shell_first_names_each_compensation(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("PALM_JOURNAL", f"sqlite:///{tmp_path}/journal.db")
+    for order in "78":
+        assert main(["tasks", "enqueue", "shop.ship", "--id", f"ship-{order}", "--expires", "0.000001"]) == 0
+    assert main(["tasks", "enqueue", "shop.refund", "--id", "refund-7", "--after", "ship-7", "--when", "failed"]) == 0
+    assert main(["tasks", "enqueue", "shop.mail", "--id", "mail-8", "--after", "ship-8"]) == 0
+    assert main(["tasks"]) == 0  # which expires the shipments
+    capsys.readouterr()
+    assert main(["tasks", "replay", "--all", "--json"]) == 0
+    printed = capsys.readouterr()
+    [warning] = printed.err.splitlines()
+    assert "'ship-7'" in warning and "'refund-7'" in warning
+    assert printed.out == '{"replayed": 3}\n'
 
 
 @pytest.mark.parametrize(

@@ -11,13 +11,18 @@ import pytest
 
 import palm
 from palm.errors import BadRequest
+from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.tasks import blocking
 from palm.tasks.claims import Claims
+from palm.tasks.outcomes import Finished
 from palm.tasks.records import Lane, queue_for
+from palm.tasks.requests import NewTask, request_for
+from palm.tasks.table import TaskTable
 from palm.tasks.transaction import MAX_SWEEP_TASKS, task_transaction
 from palm.testing import Simulation
 from tests.tasks.steps import SPANS, Steps, now, started
+from tests.tasks.table_dispatcher import MemoryDatabase, TableDispatcher
 
 ROWS_READ = (
     "SELECT SUM(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE oid = 'palm_tasks'::regclass "
@@ -106,6 +111,31 @@ def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None
             [(before,)] = tx.execute(ROWS_READ)
             assert claims.select_next(tx, "number", lane, 0, 2) == [(2_000,), (1_999,)]
             assert tx.execute(ROWS_READ)[0][0] - before < 20
+
+
+def sqlite_steps_for_tasks_among(tenants: int) -> int:
+    """Count the instructions that SQLite runs to claim, finish and settle five tasks with a limit."""
+    database = MemoryDatabase()
+    with closing(PooledJournal(database)) as journal:
+        TaskTable(journal, "palm").add(request_for("mail.send", key="any", limit=3), [NewTask("", "", b"")] * tenants)
+        database.raw.execute(
+            "UPDATE palm_tasks SET state = 'ready', due_at = enqueued_at, is_blocked = 0, needs_check = 0, key = id"
+        )
+        dispatcher = TableDispatcher(journal, "palm", "mail", "me")
+        dispatcher.work()
+        steps = []
+        database.raw.set_progress_handler(lambda: steps.append(1), 1)
+        for _ in range(5):
+            with dispatcher.transaction() as tx:
+                [claim] = dispatcher.lanes.claim(tx, Lane(queue_for("mail.send", 0).key), 1)
+                ended = dispatcher.claims.record(tx, [Finished(claim, (b"",), "", 1, False)], lambda lane: "mail")
+            dispatcher.settle(ended)
+            dispatcher.work()
+    return len(steps)
+
+
+def test_task_with_a_limit_costs_sqlite_the_same_however_many_are_ready() -> None:
+    assert sqlite_steps_for_tasks_among(1_000) < 1.1 * sqlite_steps_for_tasks_among(20)
 
 
 @pytest.mark.parametrize("has_ids", [False, True])

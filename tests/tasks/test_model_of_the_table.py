@@ -26,6 +26,7 @@ from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
 from palm.tasks import blocking, counts, explanations, timers
+from palm.tasks.compensations import Compensation
 from palm.tasks.counts import Backlog
 from palm.tasks.notices import work_channel
 from palm.tasks.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
@@ -67,7 +68,7 @@ ENDINGS += ["snooze"]
 USUAL_STEPS = ["enqueue", "end_claims"] * 2 + ["claim"] * 3 + ["wait", "replay", "release_suspects", "follow_new_task"]
 OPTIONAL_STEPS = [
     *("cancel", "cancel_all", "delete", "replay_failed", "pause_or_resume", "set_schedule", "set_progress"),
-    *("enqueue_for_one_key", "enqueue_dependents", "run_batch", "replay_after_checkpoint"),
+    *("enqueue_for_one_key", "enqueue_dependents", "run_batch", "replay_after_checkpoint", "snooze_in_a_crowd"),
     *(
         "end_parents_of_condition",
         "overtake_claim",
@@ -147,6 +148,7 @@ class Namespace:
                 "enqueue_for_one_key": unfinished < 6,
                 "enqueue_dependents": 0 < unfinished < 7,
                 "run_batch": unfinished < 6,
+                "snooze_in_a_crowd": unfinished < 6,
                 "end_parents_of_condition": unfinished < 6,
                 "replay_after_checkpoint": unfinished < 6,
                 "claim": states["ready"],
@@ -192,6 +194,8 @@ class Namespace:
         """Finish, cancel, replay and delete the two parents of a task with `when`, in any order."""
         parents = self.enqueue_plain(ROUTES[0], 2)
         self.enqueue(parents, when=self.rng.choice(OPTIONS["when"]), unique=None)
+        self.check()
+        self.claim(parents[0], self.rng.choice([1, 2]))
         for parent in self.rng.choices(parents, k=5):
             self.check()
             if not self.plain.exists(parent):
@@ -199,8 +203,10 @@ class Namespace:
             if self.rng.random() < 0.3:
                 self.table.delete(parent.id)
                 self.plain.delete(parent)
+            elif parent.state == "running" and self.rng.random() < 0.3:
+                self.cancel(parent)
             elif parent.claim:
-                self.end_claims(self.rng.choice(["return", "return", "raise"]), parent)
+                self.end_claims(self.rng.choice(["return", "return", "raise", "time out"]), parent)
             elif parent.state == "ready":
                 self.claim(parent, 2)
             else:
@@ -310,6 +316,7 @@ class Namespace:
         elif task and self.is_replay_predictable([task]):
             routes = {queue_for(list(one.route), 0).route for one in self.plain.with_dependents([task])}
             assert self.table.routes_of_replay(task.id) == routes
+            self.check_compensations(self.table.compensations([task.id]), [task])
             self.table.replay(task.id)
             self.plain.replay([task])
 
@@ -318,6 +325,7 @@ class Namespace:
         failed = [task for task in self.plain.existing(**wanted) if task.state == "failed"]
         tasks = [task for task in failed if task.replay_from != "nowhere"]
         if self.is_replay_predictable(tasks):
+            self.check_compensations(self.table.compensations_of_failed(**wanted), tasks)
             assert self.table.replay_failed(**wanted) == len(tasks)
             self.plain.replay(tasks)
 
@@ -441,6 +449,7 @@ class Namespace:
                 if error.kind == SNOOZED:
                     reach("a task snoozes")
                     task.attempts -= 1
+                    task.is_snoozed = True
                 else:
                     plain.record_try(task, type(error), "raiser")
                 if retry.tries > task.failed_tries or error.kind == SNOOZED:  # otherwise it waits for a deploy
@@ -630,6 +639,18 @@ class Namespace:
         self.check()
         self.wait()
 
+    def snooze_in_a_crowd(self) -> None:
+        """Let the oldest tasks of a lane snooze while later ones are ready, and claim them all one by one."""
+        tasks = self.enqueue_plain(self.rng.choice(self.routes), 4)
+        self.claim(tasks[0], 2)
+        self.check()
+        self.end_claims("snooze", *(task for task in tasks if task.claim))
+        self.check()
+        self.wait(4)
+        for _ in tasks:
+            self.check()
+            self.claim(tasks[-1], 1)
+
     def recall_and_move(self) -> None:
         """Take back the tasks that visit the second server, and perhaps pass a lane to it again."""
         home, other = self.dispatchers[0], SERVERS[1]
@@ -699,15 +720,21 @@ class Namespace:
         is_past_keep = any(task.kept_until <= Clock.now and self.plain.exists(task) for task in self.plain.tasks)
         if self.rng.random() < (0.7 if is_past_keep else 0.2) or any(map(self.plain.is_late, self.plain.tasks)):
             with self.dispatchers[0].transaction() as tx:
-                late = [number for server in SERVERS for number in blocking.past_deadline(tx, server)]
+                servers = blocking.servers_past_deadline(tx)
+                late = [number for server in servers for number in blocking.past_deadline(tx, server)]
                 expired = blocking.expire(tx, late)
                 timers.delete_past_keep(tx, self.rng.choice(SERVERS))
             self.dispatchers[0].settle(expired)
+            self.work()
+        if any(task.is_snoozed for task in self.plain.tasks):
+            for dispatcher in self.dispatchers:
+                dispatcher.queue_snoozed()
             self.work()
         infos = self.table.latest(limit=1_000)
         self.fire_schedule()
         self.plain.expire()
         self.plain.unblock({info.id for info in infos if info.is_blocked})
+        self.plain.wake_snoozed({info.id for info in infos if info.due_at is not None})
         return infos
 
     def work(self) -> None:
@@ -726,6 +753,15 @@ class Namespace:
         for info, task in zip(infos, tasks, strict=True):
             assert fields_of(info) == expected_fields(task)
         self.rng.choice([self.check_counts, self.check_filter, self.check_holders, self.check_one_task])()
+
+    def check_compensations(self, found: list[Compensation], replayed: list[Task]) -> None:
+        """A task that is past its `keep` is named for as long as its row happens to remain."""
+        pairs = self.plain.compensations(replayed)
+        allowed = {(parent.id, task.id) for parent, task in pairs}
+        required = {(parent.id, task.id) for parent, task in pairs if self.plain.exists(task)}
+        if required:
+            reach("a replay repeats a compensated task")
+        assert required <= set(found) <= allowed
 
     def check_counts(self) -> None:
         for dispatcher in self.dispatchers:
@@ -845,7 +881,10 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a task runs after a failure",
     "a task is done without running",
     "a deleted parent decides a condition",
+    "a condition waits for a function to return",
+    "a replay repeats a compensated task",
     "a task snoozes",
+    "a snoozed task waits behind others",
     "a later stage finds its checkpoint",
     "an input has changed",
 )

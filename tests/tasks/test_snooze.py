@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import time
 from datetime import timedelta
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import palm
 from palm.errors import BadRequest
 from palm.testing import simulate
+from tests.tasks.steps import SPANS, Span, now, started
 
 
 class Poller(palm.RegisteredServer):
@@ -42,6 +44,13 @@ class Poller(palm.RegisteredServer):
             raise ConnectionError
         return self.plain(2 * snoozes)
 
+    def poll(self, snooze_s: float) -> None:
+        """Work for a second, and then snooze unless the payload is negative."""
+        SPANS.append(Span(self.message.id, now(), None))
+        time.sleep(1)
+        if snooze_s >= 0:
+            raise palm.Snooze(snooze_s)
+
     def same(self, value: int) -> int:
         return value
 
@@ -70,6 +79,26 @@ def test_snooze_uses_up_no_retry_and_does_not_lengthen_the_backoff(sim) -> None:
     task = sim.client().enqueue("poller.retried", 2)
     assert task.result(returns=int) == 2
     assert 40 < task.info().finished_at - task.info().enqueued_at < 42 and len(task.info().tries) == 2
+
+
+@pytest.mark.parametrize("snooze_s", [0, 2])
+@pytest.mark.parametrize("limit", [None, 2])
+@pytest.mark.parametrize("instances", [1, 2])
+def test_snoozed_tasks_take_turns_with_each_other_and_with_later_tasks(snooze_s, limit, instances) -> None:
+    """The polls alone could fill the workers, and so could the mails."""
+    polls = [f"poll {number}" for number in range(10)]
+    mails = [f"mail {number}" for number in range(10)]
+    with simulate(Poller, name="poller", seed=1, instances=instances) as sim:
+        client = sim.client()
+        client.enqueue("poller.same", 0).result()
+        for id in polls:
+            client.enqueue("poller.poll", snooze_s, id=id, key=limit and id, limit=limit)
+        client.enqueue_many("poller.poll", [-1] * 10, ids=mails)
+        sim.run(18 / instances)
+        client.enqueue_many("poller.poll", [-1] * 100)
+        sim.run(16 / instances)
+    assert sorted(started()[:20]) == mails + polls
+    assert sorted(started()[20:30]) == polls
 
 
 def test_snooze_outside_a_task_or_after_a_split_is_an_error_that_says_so(sim) -> None:
