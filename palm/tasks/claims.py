@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from itertools import accumulate
+from math import inf
 from typing import Callable, Iterable, Sequence
 
 import msgspec
@@ -20,7 +21,6 @@ from palm.tasks import blocking
 from palm.tasks.notices import CHECK
 from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
-from palm.tasks.snoozes import earliest_ready_at
 from palm.tasks.states import IS_NOT_NEEDED
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
 
@@ -38,6 +38,9 @@ MAX_SHARED_CRASHES = 10
 """The limit for a task whose dispatcher has died while it ran other tasks too, any of which may be the cause."""
 
 MAX_JOINED_RESULTS_BYTES = 1 << 20
+
+MAX_COMPARED_TASKS = 100
+"""How many of a lane's first ready tasks a snoozed one is compared with, so that a backlog does not add to the cost."""
 
 HAS_LIMIT = "key_limit IS NOT NULL AND SUBSTR(queue, 1, 200) = SUBSTR(?, 1, 200)"
 """Selects a lane's ready tasks in the index `palm_tasks_by_turn`. The parameter is the lane's key."""
@@ -474,6 +477,18 @@ class Claims:
         if rows and rows[0][0] == "suspect":
             sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
             tx.update_waiting("state = 'ready', due_at = ?", first_column(tx.execute(sql, [rows[0][1]])), tx.now)
+
+
+def earliest_ready_at(tx: TaskTransaction, ordered_tasks: str, values: list[object]) -> float:
+    """Return the earliest time at which one of the first tasks became ready, or infinity if there are none.
+
+    `ordered_tasks` is a query from `FROM` to `ORDER BY`, and `values` are its parameters.
+    """
+    # The `at` of a task may lie before its enqueueing.
+    ready_at = "CASE WHEN due_at > enqueued_at THEN due_at ELSE enqueued_at END AS ready_at"
+    first_tasks = f"SELECT {ready_at} {ordered_tasks} LIMIT {MAX_COMPARED_TASKS}"
+    [(earliest,)] = tx.execute(f"SELECT MIN(ready_at) FROM ({first_tasks}) AS first_tasks", values)
+    return inf if earliest is None else float(earliest)
 
 
 def _lane_clauses(lane: Lane) -> tuple[str, str]:

@@ -123,7 +123,7 @@ class Dispatcher:
         """The time on the host's clock (ns) until which functions may start."""
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer = SweepTimer()
-        self._due_timer = DueTimer(self._server, self._lanes.oldest_wait)
+        self._due_timer = DueTimer(self._server, self._lanes)
         self._settler = Settler(self._server, self._transaction)
         self._must_scan = False
         """Whether there may be ready or delayed tasks that `_lanes` and `_due_timer` do not know about."""

@@ -17,13 +17,12 @@ from palm.errors import HandlerFailed, PalmError
 from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
-from palm.tasks.claims import HAS_LIMIT, Claims
+from palm.tasks.claims import HAS_LIMIT, Claims, earliest_ready_at
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
 from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.records import Lane
-from palm.tasks.snoozes import earliest_ready_at
 from palm.tasks.transaction import TaskTransaction
 
 CHILD_POLL_S = 0.05

@@ -49,6 +49,7 @@ class ReadyLanes:
         self._postponed: dict[Lane, _Postponement] = {}
         self._by_tag: dict[str, Lane] = {}
         """The known lanes, by the short names that notices use."""
+        self._claim_sizes: dict[Lane, int] = {}
 
     # -- finding lanes ------------------------------------------------------------------------------------------------
 
@@ -94,10 +95,15 @@ class ReadyLanes:
             return self._django.oldest_wait(tx, lane, name)
         return self._claims.oldest_wait(tx, lane)
 
+    def claim_size(self, lane: Lane) -> int:
+        """Return for how many tasks the lane's last claim had room."""
+        return self._claim_sizes.get(lane, 1)
+
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
         """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due."""
+        self._claim_sizes[lane] = count
         # While tenants take turns, a claim may pass over lower row numbers, so `_first` must stay where it is.
         is_in_order = lane not in self._claims.plain_turn_at
         if self._django is not None:

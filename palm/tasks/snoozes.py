@@ -9,16 +9,16 @@ simply make the task ready when it is due.
 from __future__ import annotations
 
 from math import inf
-from typing import Callable
 
+from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 
 IS_SNOOZED = "COALESCE(not_before = due_at AND started_at IS NOT NULL, FALSE)"
 """The SQL condition that a `scheduled` task has snoozed. No other task has a `not_before` once it has started."""
 
-MAX_COMPARED_TASKS = 100
-"""How many of a lane's first ready tasks a snoozed one is compared with, so that a backlog does not add to the cost."""
+BATCH_TASKS = 100
+"""How many snoozed tasks of a lane one transaction looks at, unless a claim can take more."""
 
 _DUE = (
     "FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
@@ -26,16 +26,13 @@ _DUE = (
 )
 _DUE_IN_LANE = f"{_DUE} AND queue = ? AND resume_stage = ? AND name = ?"
 
-OldestWait = Callable[[TaskTransaction, Lane, str], float]
-"""Returns the earliest time at which a task became ready that a snoozed task of this lane and name must wait for."""
-
 
 class Snoozes:
     """One dispatcher's record of its server's snoozed tasks that are due, but not ready yet."""
 
-    def __init__(self, server: str, oldest_wait: OldestWait) -> None:
+    def __init__(self, server: str, lanes: ReadyLanes) -> None:
         self._server = server
-        self._oldest_wait = oldest_wait
+        self._lanes = lanes
         self._first_due_at: dict[tuple[Lane, str], float] = {}
         """The earliest due time of those tasks, for each lane and Django name that has any."""
 
@@ -59,30 +56,36 @@ class Snoozes:
     def queue_in_turn(self, tx: TaskTransaction) -> None:
         """Make those of the tasks ready that no longer have an earlier task ahead of them."""
         for (lane, name), first_due_at in list(self._first_due_at.items()):
-            until = min(tx.now, self._oldest_wait(tx, lane, name))
+            until = min(tx.now, self._lanes.oldest_wait(tx, lane, name))
             if first_due_at <= until:
                 self._queue(tx, lane, name, until)
 
     def _queue(self, tx: TaskTransaction, lane: Lane, name: str, until: float) -> None:
         start = [tx.namespace, self._server, self._first_due_at.pop((lane, name))]
         line = [lane.key, lane.stage, name]
+        claim_size = min(self._lanes.claim_size(lane), MAX_SWEEP_TASKS)
         rows = tx.execute(
-            f"SELECT number {_DUE_IN_LANE} ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
-            [*start, until, *line],
+            f"SELECT due_at, number {_DUE_IN_LANE} ORDER BY due_at LIMIT ?",
+            [*start, until, *line, max(claim_size, BATCH_TASKS)],
         )
-        tx.update_waiting("state = 'ready'", first_column(rows))
+        numbers = _in_claim_order([number for _, number in sorted(rows)], claim_size)
+        # Another dispatcher may have queued one meanwhile, and it may even have snoozed again.
+        sql = "SELECT number FROM palm_tasks WHERE state || '' = 'scheduled' AND due_at <= ? AND number {numbers}"
+        locked = first_column(tx.for_tasks(f"{sql} {tx.skip_changing}", numbers, until))
+        tx.update_waiting("state = 'ready'", locked)
         left = tx.execute(f"SELECT due_at {_DUE_IN_LANE} ORDER BY due_at LIMIT 1", [*start, tx.now, *line])
         if left:
             self._first_due_at[lane, name] = left[0][0]
 
 
-def earliest_ready_at(tx: TaskTransaction, ordered_tasks: str, values: list[object]) -> float:
-    """Return the earliest time at which one of the first tasks became ready, or infinity if there are none.
+def _in_claim_order(numbers: list[int], claim_size: int) -> list[int]:
+    """Return as many of the first tasks as a lane, which goes by row number, would still start in this order.
 
-    `ordered_tasks` is a query from `FROM` to `ORDER BY`, and `values` are its parameters.
+    The order within one claim does not matter, because its tasks start together.
     """
-    # The `at` of a task may lie before its enqueueing.
-    ready_at = "CASE WHEN due_at > enqueued_at THEN due_at ELSE enqueued_at END AS ready_at"
-    first_tasks = f"SELECT {ready_at} {ordered_tasks} LIMIT {MAX_COMPARED_TASKS}"
-    [(earliest,)] = tx.execute(f"SELECT MIN(ready_at) FROM ({first_tasks}) AS first_tasks", values)
-    return inf if earliest is None else float(earliest)
+    highest = 0
+    for index, number in enumerate(numbers):
+        if number < highest and index >= claim_size:
+            return numbers[:index]
+        highest = max(highest, number)
+    return numbers

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from math import inf, nextafter
 
+from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
-from palm.tasks.snoozes import IS_SNOOZED, OldestWait, Snoozes
+from palm.tasks.snoozes import IS_SNOOZED, Snoozes
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 
@@ -27,14 +28,14 @@ _OF_SERVER = "FROM palm_tasks WHERE namespace = ? AND server = ?"
 class DueTimer:
     """A dispatcher's knowledge of when its server's next delayed task or schedule is due."""
 
-    def __init__(self, server: str, oldest_wait: OldestWait) -> None:
+    def __init__(self, server: str, lanes: ReadyLanes) -> None:
         self.due_at = inf
         self.declared = ""
         """The schedules that this Django worker declares, and so may fire. See `Declarations.text`."""
         self._server = server
         self._since = 0.0
         """The time before which all delayed tasks have been made ready, or are known to `_snoozes`."""
-        self._snoozes = Snoozes(server, oldest_wait)
+        self._snoozes = Snoozes(server, lanes)
 
     def on_delayed(self, due_at: float) -> None:
         self.due_at = min(self.due_at, due_at)

@@ -35,7 +35,7 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-def run_model(name: str, tmp_path: Path, pytestconfig: pytest.Config, **variables: str) -> None:
+def run_file(name: str, tmp_path: Path, pytestconfig: pytest.Config, **variables: str) -> None:
     variables |= {"PYTHONPATH": str(ROOT), "PALM_ALL_EXAMPLES": os.environ.get("PALM_ALL_EXAMPLES", "")}
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = reaches\n")
     options = (
@@ -51,7 +51,11 @@ def run_model(name: str, tmp_path: Path, pytestconfig: pytest.Config, **variable
 
 @pytest.mark.model
 def test_model(tmp_path: Path, pytestconfig: pytest.Config) -> None:
-    run_model("model.py", tmp_path, pytestconfig)
+    run_file("model.py", tmp_path, pytestconfig)
+
+
+def test_snoozing_is_fair_beside_pauses_and_rates(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    run_file("snoozes.py", tmp_path, pytestconfig)
 
 
 @pytest.mark.model
@@ -61,7 +65,7 @@ def test_model_of_checkpoints(vendor: str, tmp_path: Path, request: pytest.Fixtu
     if vendor == "postgresql":
         url = urlsplit(request.getfixturevalue("postgres_url"))
         database |= {"NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port, "USER": url.username}
-    run_model("checkpoints.py", tmp_path, request.config, DATABASE=json.dumps(database))
+    run_file("checkpoints.py", tmp_path, request.config, DATABASE=json.dumps(database))
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import combinations
 from math import inf
 from typing import Any, NamedTuple
 
@@ -130,6 +131,7 @@ class PlainTable:
         self.now = 0.0
         self.tasks: list[Task] = []
         self.paused: set[str] = set()
+        self.lanes_claimed_in_batches: set[tuple] = set()
 
     # -- queries ------------------------------------------------------------------------------------------------------
 
@@ -312,6 +314,9 @@ class PlainTable:
         woken = [task for task in due if task.id not in still_scheduled]
         for task in woken:
             assert not self._has_task_ahead(task), f"{task.id} has overtaken a task that was ready before it"
+        for older, newer in combinations(woken, 2):
+            if (older.server, older.lane) == (newer.server, newer.lane) and older.due_at > newer.due_at:
+                assert older.lane in self.lanes_claimed_in_batches, f"{older.id} will overtake {newer.id}"
         for task in woken:
             task.state, task.is_snoozed = "ready", False
         for task in due:

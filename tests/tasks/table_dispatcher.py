@@ -59,7 +59,7 @@ class TableDispatcher:
         self.claims, self.roster = Claims(namespace, server, id), Roster(server, id, "machine")
         self.lanes = ReadyLanes(self.claims)
         self.notices = [""]
-        self.timer = timers.DueTimer(server, self.lanes.oldest_wait)
+        self.timer = timers.DueTimer(server, self.lanes)
         self.beat()
 
     @contextmanager

@@ -113,6 +113,23 @@ def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None
             assert tx.execute(ROWS_READ)[0][0] - before < 20
 
 
+def test_queueing_snoozed_tasks_reads_few_rows_of_a_backlog(postgres_url: str) -> None:
+    with palm.Client(journal=postgres_url) as client, closing(open_journal(postgres_url)) as journal:
+        client.enqueue_many("mail.other", [b""] * 2_000)
+        client.enqueue_many("mail.send", [b""] * 4_000)
+        with journal.transaction() as tx:  # the first half has snoozed, and was due before the second half came
+            snoozed = "state = 'scheduled', started_at = 1, due_at = 5000 - number, not_before = 5000 - number"
+            tx.execute(f"UPDATE palm_tasks SET {snoozed} WHERE number BETWEEN 2001 AND 4000")
+        dispatcher = TableDispatcher(journal, "palm", "mail", "me")
+        dispatcher.work()
+        with dispatcher.transaction() as tx:
+            [(before,)] = tx.execute(ROWS_READ)
+            dispatcher.timer.queue_snoozed(tx)
+            assert blocking.servers_past_deadline(tx) == []
+            assert tx.execute(ROWS_READ)[0][0] - before < 300
+            assert tx.execute("SELECT MIN(number) FROM palm_tasks WHERE state = 'ready' AND number > 2000") == [(4000,)]
+
+
 def sqlite_steps_for_tasks_among(tenants: int) -> int:
     """Count the instructions that SQLite runs to claim, finish and settle five tasks with a limit."""
     database = MemoryDatabase()

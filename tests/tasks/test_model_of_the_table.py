@@ -195,7 +195,11 @@ class Namespace:
         parents = self.enqueue_plain(ROUTES[0], 2)
         self.enqueue(parents, when=self.rng.choice(OPTIONS["when"]), unique=None)
         self.check()
-        self.claim(parents[0], self.rng.choice([1, 2]))
+        self.claim(parents[0], 2)
+        if self.rng.random() < 0.4:
+            self.enqueue(parents, when="failed", unique=None, expires=None)
+            self.check()
+            self.end_claims("return", *(parent for parent in parents if parent.claim))
         for parent in self.rng.choices(parents, k=5):
             self.check()
             if not self.plain.exists(parent):
@@ -331,7 +335,7 @@ class Namespace:
 
     def is_replay_predictable(self, tasks: list[Task]) -> bool:
         """A parent that is gone counts for as long as its row happens to remain, unless it was deleted unfinished."""
-        # Limit in docs/tasks.md: "A replay, or a function that is still running, may then find them gone."
+        # Limit in docs/api.md: "A replay, or a function that is still running, may then find them gone."
         parents = [parent for task in self.plain.with_dependents(tasks) for parent in task.parents]
         return all(self.plain.exists(one) or (one.is_deleted and one.state != "done") for one in parents)
 
@@ -365,6 +369,8 @@ class Namespace:
         ready = [] if self.plain.is_paused(like) else ready
         if lane in dispatcher.claims.plain_turn_at:  # its order is a matter of fairness
             wanted = max(wanted, len(ready))
+        if wanted > 1:
+            self.plain.lanes_claimed_in_batches.add(like.lane)
         dispatcher.claims.serial += 1
         with dispatcher.transaction() as tx:
             claims = dispatcher.lanes.claim(tx, lane, wanted) if lane in dispatcher.lanes.pending else []
@@ -642,10 +648,12 @@ class Namespace:
     def snooze_in_a_crowd(self) -> None:
         """Let the oldest tasks of a lane snooze while later ones are ready, and claim them all one by one."""
         tasks = self.enqueue_plain(self.rng.choice(self.routes), 4)
-        self.claim(tasks[0], 2)
-        self.check()
-        self.end_claims("snooze", *(task for task in tasks if task.claim))
-        self.check()
+        for task in tasks[:2]:
+            self.claim(task, 1)
+            self.check()
+            if task.claim:
+                self.end_claims("snooze", task)
+                self.check()
         self.wait(4)
         for _ in tasks:
             self.check()

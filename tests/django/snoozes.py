@@ -1,0 +1,82 @@
+"""Snoozing beside paused and rate-limited tasks. `test_django.py` runs this file in a process of its own."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import django
+import pytest
+from django.conf import settings
+
+import palm
+from palm.tasks.table import TaskTable
+from palm.testing import Simulation
+from tests.tasks.steps import on_table
+
+settings.configure(
+    INSTALLED_APPS=["palm.django", *["django_tasks"] * (django.VERSION < (6,))],
+    TASKS={"default": {"BACKEND": "palm.django.Backend", "OPTIONS": {"JOURNAL": "simulated"}}},
+)
+django.setup()
+
+from palm.django import task  # noqa: E402  # it needs the settings
+from palm.django.testing import start_workers  # noqa: E402  # as above
+
+STARTS: list[str] = []
+
+
+@task
+def poll(name: str) -> None:
+    STARTS.append(name)
+    time.sleep(0.5)
+    raise palm.Snooze(1)
+
+
+@task(rate="1/s")
+def limited_poll(name: str) -> None:
+    STARTS.append(name)
+    raise palm.Snooze(1)
+
+
+@task
+def mail(name: str) -> None:
+    STARTS.append(name)
+
+
+@task(rate="1/min")
+def limited_mail(name: str) -> None:
+    STARTS.append(name)
+
+
+@pytest.fixture
+def sim() -> Iterator[Simulation]:
+    STARTS.clear()
+    with Simulation(seed=1) as simulation:
+        yield simulation
+
+
+def enqueue(client: palm.Client, function: str, names: str) -> None:
+    client.enqueue_many("django.run", [{"task": f"{__name__}.{function}", "args": [name]} for name in names])
+
+
+@pytest.mark.parametrize("function", ["poll", "limited_poll"])
+def test_polls_take_turns_and_let_a_mail_start(sim: Simulation, function: str) -> None:
+    client = sim.client()
+    enqueue(client, function, "abcdef")
+    enqueue(client, "mail", "M")
+    start_workers(sim)
+    sim.run(20)
+    assert "M" in STARTS[:7]
+    assert "".join(STARTS).replace("M", "").startswith("abcdef" * 2)
+
+
+@pytest.mark.parametrize("function", ["mail", "limited_mail"])
+def test_poll_does_not_wait_for_tasks_that_cannot_start(sim: Simulation, function: str) -> None:
+    client = sim.client()
+    on_table(client, TaskTable.pause, f"{__name__}.mail")
+    enqueue(client, function, "MMM")
+    enqueue(client, "poll", "a")
+    start_workers(sim)
+    sim.run(20)
+    assert STARTS.count("a") >= 10 and STARTS.count("M") <= 1
