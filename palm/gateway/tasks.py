@@ -3,9 +3,9 @@
 ### Gateway tasks
 
 `POST /enqueue/ROUTE` has the optional parameters `id`, `delay` (seconds), `at` (ISO 8601 with a time zone), `expires`
-(either form), `key`, `limit`, `unique`, `after` (an id; repeat it for each task) and `keep` (seconds). The header
-`Idempotency-Key` can replace `id`, and headers such as `Palm-Priority` work as for calls. The task's URL is in the body
-and in the `Location` header.
+(either form), `key`, `limit`, `unique`, `after` (an id; repeat it for each task), `when` and `keep` (seconds). The
+header `Idempotency-Key` can replace `id`, and headers such as `Palm-Priority` work as for calls. The task's URL is in
+the body and in the `Location` header. Beside `after`, a `when` other than `done`, `failed` or `ended` gets status 400.
 
 If an id is repeated with another route, the status is 422. If `id` or `unique` returns a task with another payload or
 other `--forward-header` values, the response has a JSON `warning` and a `Palm-Warning` header. With only an `id`, a

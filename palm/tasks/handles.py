@@ -109,7 +109,7 @@ class Task(_Handle):
 
         No later stage starts. A generator is closed at its next `yield`, and a function with `process=True` is killed.
         Any other function continues, and its result is discarded. It can poll `self.message.cancelled`, and so can the
-        nested functions that it is waiting for.
+        nested functions that it is waiting for. The task is listed as failed, but counted separately.
 
         Returns:
             False if the task had already finished.
