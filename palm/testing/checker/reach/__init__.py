@@ -1,1 +1,20 @@
-"""Works out which of a function's branches and possible writes its calls have reached."""
+"""Finds the code of a server that no call has reached, and that may write shared data.
+
+Without this, a function that declines every generated call would pass `palm check`:
+
+    def redeem(self, code):
+        if code.startswith("GIFT-"):
+            self.store.put(code, b"used")
+
+The calls with "a" and "b" never race, because they never write. The command must report the last line instead. That
+takes three steps:
+
+1. `tracing` records the instructions that each function has run. While the function's variables still exist, it also
+   records what its names refer to (`referents`), the values that it compares (`comparisons`), and which branches of a
+   library are switched off (`settings`).
+2. `unreached` compares that record with the function's source, and finds the calls that were never made.
+3. `writes` decides which of those calls may write, with the help of the name patterns in `write_names`.
+
+The other modules are tools: `source` finds a function's syntax tree, `spans` maps instructions to its nodes, and
+`values` inspects the user's objects without running their code.
+"""

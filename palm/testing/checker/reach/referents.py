@@ -1,128 +1,113 @@
-"""Looks up what the names in a running function refer to, without running any of its code.
+"""Looks up which functions the expressions of a running function refer to.
 
-A name says little: `ledger.update` may be a dict's method or a database write, and `HANDLERS` may hold functions that
-no call has selected.
+The source alone says little: `ledger.update` may be a dict's method or a database write, and `HANDLERS` may hold
+functions that no call has selected. The function's variables tell, even for an expression that has never run.
 """
 
 from __future__ import annotations
 
 import ast
-import sqlite3
-from collections.abc import Iterator, Mapping
-from decimal import Decimal
-from functools import partial
-from inspect import getattr_static
-from itertools import islice
+from collections.abc import Iterator
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.testing.checker.frameworks import is_traced
 from palm.testing.checker.reach.source import callee_of, dotted_name, nodes_in
+from palm.testing.checker.reach.values import (
+    MISSING,
+    Variables,
+    class_of,
+    functions_of,
+    is_class,
+    is_container,
+    items_in,
+    look_up,
+    methods_of,
+)
 
-MAX_ITEMS = 500
-_MISSING = object()
-_TABLES = (dict, list, tuple, set, frozenset, sqlite3.Row)
+Target = CodeType | str
+"""A traced function, or else the name of the module that has an untraced one, such as `sqlite3`."""
 
 
 class Referent(NamedTuple):
-    """A traced function that a node calls or can select, or else the module of what it calls."""
+    """An expression, and one function that it calls or can select.
+
+    Attributes:
+        is_method: Whether the expression only refers to an object or class that has the function as a method.
+    """
 
     node: ast.expr
-    target: CodeType | str
+    target: Target
     is_method: bool = False
-    """Whether the node selects only the function's class or object."""
 
 
-def referents_in(code: CodeType, variables: Mapping[str, Any]) -> Iterator[Referent]:
-    nodes = [node for node in nodes_in(code) if isinstance(node, ast.expr)]
-    callees, owners = set(map(callee_of, nodes)), {node.value for node in nodes if isinstance(node, ast.Attribute)}
-    for node in nodes:
-        value = look_up(dotted_name(node), variables)
+def referents_in(code: CodeType, variables: Variables) -> Iterator[Referent]:
+    """Yield what each expression of a function refers to, with the variables that the function has now."""
+    expressions = [node for node in nodes_in(code) if isinstance(node, ast.expr)]
+    callees = {callee_of(node) for node in expressions}
+    owners = {node.value for node in expressions if isinstance(node, ast.Attribute)}
+    for node in expressions:
         if callee := callee_of(node):
-            yield from (Referent(node, target) for target in _called_by(dotted_name(callee), variables))
-        elif node not in callees and (node not in owners or issubclass(type(value), _TABLES)):
-            for item in _items_in(value, depth=2):
-                yield from (Referent(node, function) for function in _functions_of(item))
-                yield from (Referent(node, method, is_method=True) for method in _methods_of(item))
-        match node:
-            case ast.Call(ast.Name("getattr"), [holder, name, *_]):
-                # A name without a fixed part is mostly that of a field, unless it is called.
-                parts = [str(one.value).strip("%s{}") for one in ast.walk(name) if isinstance(one, ast.Constant)]
-                is_any = not parts and (node in callees or dotted_name(holder) == "self")
-                methods = _methods_of(look_up(dotted_name(holder), variables))
-                named = (one for one in methods if is_any or any(part in one.co_name for part in parts))
-                yield from (Referent(name, one) for one in named if not one.co_name.startswith("__"))
+            for target in _targets_of_call(dotted_name(callee), variables):
+                yield Referent(node, target)
+            yield from _selected_by_getattr(node, variables, is_called=node in callees)
+        elif node not in callees:
+            value = look_up(dotted_name(node), variables)
+            # `shop.pay` selects just one method of `shop`, but `HANDLERS.get` can select any of the handlers.
+            if node not in owners or is_container(value):
+                yield from _selected_from(node, value)
 
 
-def compared_at(code: CodeType, line: int, variables: Mapping[str, Any]) -> Iterator[list[object]]:
-    """Yield the strings and numbers in each comparison of a line, including those in rows and other containers."""
-    for node in nodes_in(code):
-        if isinstance(node, ast.Compare | ast.Match) and node.lineno == line:
-            roots = [node.subject, *(case.pattern for case in node.cases)] if isinstance(node, ast.Match) else [node]
-            parts = (part for root in roots for part in ast.walk(root))
-            values = (one.value if type(one) is ast.Constant else look_up(dotted_name(one), variables) for one in parts)
-            items = (_as_number(item) for value in values for item in _items_in(value, depth=1))
-            yield [item for item in items if type(item) in (str, int, float)]
-
-
-def _as_number(value: Any) -> Any:
-    """Convert a decimal, or the digits that Redis returns. Any other value stays as it is."""
-    is_number = value.is_finite() if type(value) is Decimal else type(value) is bytes and value.isdigit()
-    return float(value) if is_number else value
-
-
-def look_up(name: str, variables: Mapping[str, Any]) -> Any:
-    first, *attributes = name.split(".")
-    value = variables.get(first, _MISSING)
-    for attribute in attributes:
-        try:  # an ORM's descriptor would hide the value that the object has loaded
-            value = object.__getattribute__(value, "__dict__")[attribute]
-        except (AttributeError, KeyError, TypeError):
-            value = getattr_static(value, attribute, _MISSING)
-    return value
-
-
-def _called_by(name: str, variables: Mapping[str, Any]) -> list[CodeType] | list[str]:
-    value, owner = look_up(name, variables), look_up(name.rpartition(".")[0], variables)
-    methods = [one for one in _methods_of(value) if _is_class(value) or one.co_name == "__call__"]
-    if (functions := _functions_of(value) + methods) or value is _MISSING or type(value) is property:
+def _targets_of_call(name: str, variables: Variables) -> list[CodeType] | list[str]:
+    """Return the traced functions that a call of a dotted name runs, or else its module. Empty if it is unknown."""
+    callee = look_up(name, variables)
+    functions = functions_of(callee)
+    for method in methods_of(callee):
+        # Once a class is instantiated, any of its methods may be called.
+        if is_class(callee) or method.co_name == "__call__":
+            functions.append(method)
+    if functions:
         return functions
-    if type(owner) is ModuleType:  # the simulator may have replaced the function
-        return [owner.__name__]
-    if type(value) in (FunctionType, BuiltinFunctionType, MethodType) or _is_class(value):
-        return [str(value.__module__)]
-    return [str(_class_of(value if owner is _MISSING else owner).__module__)]
-
-
-def _items_in(value: Any, depth: int) -> list[Any]:
-    """Return the contents of a container, or else the value itself. The methods of a subclass are not called."""
-    table: Any = next((table for table in _TABLES if issubclass(type(value), table)), None)
-    if table is None or not depth:
-        return [value]
-    items = [*islice(table.__iter__(value), MAX_ITEMS), *islice(dict.values(value) if table is dict else (), MAX_ITEMS)]
-    return [inner for item in items for inner in _items_in(item, depth - 1)]
-
-
-def _functions_of(value: Any) -> list[CodeType]:
-    """Return the traced code of a function, and of those that it wraps."""
-    if type(value) in (MethodType, staticmethod, classmethod, partial):
-        return _functions_of(value.func if type(value) is partial else value.__func__)
-    if type(value) is not FunctionType:
+    if callee is MISSING or type(callee) is property:
         return []
-    return [value.__code__] * is_traced(value.__code__.co_filename) + _functions_of(vars(value).get("__wrapped__"))
+    owner = look_up(name.rpartition(".")[0], variables)
+    return [_module_of(callee, owner)]
 
 
-def _methods_of(holder: Any) -> list[CodeType]:
-    """Return the traced functions of a module, class or object."""
-    holders = [holder] if type(holder) is ModuleType else _class_of(holder).__mro__
-    own = (one for one in reversed(holders) if getattr(one, "__module__", "") != "builtins")
-    members = {name: value for one in own for name, value in list(vars(one).items())}
-    return [code for value in members.values() for code in _functions_of(value)]
+def _module_of(callee: Any, owner: Any) -> str:
+    """Return the module of something untraced that is called as `owner.callee(...)`. The owner may be MISSING."""
+    if type(owner) is ModuleType:  # the callee's own module may be the simulator's, which has replaced it
+        return owner.__name__
+    if type(callee) in (FunctionType, BuiltinFunctionType, MethodType) or is_class(callee):
+        return str(callee.__module__)
+    # What is left is a callable object, or a method written in C, which does not know its module.
+    if owner is MISSING:
+        return str(class_of(callee).__module__)
+    return str(class_of(owner).__module__)
 
 
-def _class_of(value: Any) -> Any:
-    return value if _is_class(value) else type(value)
+def _selected_from(node: ast.expr, value: Any) -> Iterator[Referent]:
+    """Yield the functions in a value that is passed around instead of called, such as a callback or a table."""
+    for item in items_in(value, depth=2):
+        for function in functions_of(item):
+            yield Referent(node, function)
+        for method in methods_of(item):
+            yield Referent(node, method, is_method=True)
 
 
-def _is_class(value: Any) -> bool:
-    return issubclass(type(value), type)  # not `isinstance`, which would make lazy proxies load their targets
+def _selected_by_getattr(node: ast.expr, variables: Variables, *, is_called: bool) -> Iterator[Referent]:
+    """If the node is a call such as `getattr(self, f"on_{event}")`, yield the methods that it can select."""
+    match node:
+        case ast.Call(ast.Name("getattr"), [holder, name, *_]):
+            fixed_parts = _fixed_parts_of(name)
+            # A name without a fixed part is mostly that of a field, unless it is called or is the object's own.
+            selects_any = not fixed_parts and (is_called or dotted_name(holder) == "self")
+            for method in methods_of(look_up(dotted_name(holder), variables)):
+                if method.co_name.startswith("__"):
+                    continue
+                if selects_any or any(part in method.co_name for part in fixed_parts):
+                    yield Referent(name, method)
+
+
+def _fixed_parts_of(name: ast.expr) -> list[str]:
+    """Return the literal text in a computed name, without the placeholders of `%` and `format`."""
+    return [str(node.value).strip("%s{}") for node in ast.walk(name) if isinstance(node, ast.Constant)]

@@ -1,23 +1,22 @@
-"""Finds the code that no run has reached, so that a function which declines every call is no pass.
+"""Lists the writes and the branches that no run has reached.
 
-The unit of a write is the call and not the line, because `is_valid(code) and spend(code)` is one line. A function that
-is only referred to, as in a table of handlers, counts as a call that was not made.
+A write is either a call that was never made, or a function that was referred to but never called, such as one in a
+table of handlers.
 """
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from functools import partial
-from itertools import groupby
 from types import CodeType
 from typing import NamedTuple
 
 from palm.sim.user_code.origin import SourceLine
 from palm.sim.user_code.user_files import is_user_file
-from palm.testing.checker.reach.source import Span, callee_of, contains_any, nodes_in, spans_of
+from palm.testing.checker.reach.source import callee_of, nodes_in
+from palm.testing.checker.reach.spans import Span, has_instruction, spans_of
 from palm.testing.checker.reach.tracing import Executed
-from palm.testing.checker.reach.writes import Writes
+from palm.testing.checker.reach.writes import REJECTIONS, Writes
 
 
 class Unreached(NamedTuple):
@@ -28,37 +27,78 @@ class Unreached(NamedTuple):
 
 
 def unreached_writes(executed: Executed, *, in_handlers: bool) -> list[Unreached]:
-    """Return the calls and functions that may write and have never run, the user's own first. `in_handlers` says
-    whether to include `except` blocks.
+    """Return the calls and functions that may write and have never run, the user's own first.
+
+    `in_handlers` says whether to include `except` blocks.
     """
-    writes, found = Writes(executed), set()
-    entered_methods = {code.co_name for code in executed} - {"__init__"}
+    writes = Writes(executed)
+    skipped: tuple[type, ...] = REJECTIONS
+    if not in_handlers:
+        skipped += (ast.ExceptHandler,)
+    found = set()
     for code, visits in executed.items():
-        file, spans = code.co_filename, _spans_in(code.co_filename, executed)
-        nodes = set(nodes_in(code, (ast.Raise, ast.Assert, *([] if in_handlers else [ast.ExceptHandler]))))
-        nodes &= visits.live or nodes
-        for node in nodes:
-            if isinstance(node, ast.Call | ast.Subscript) and not contains_any(node, spans) and writes.call(node, file):
-                found.add(Unreached(SourceLine(file, node.lineno), code.co_name))
-        for node, other, is_method in visits.referents:
-            if not isinstance(other, CodeType) or other in executed or node not in nodes or callee_of(node):
-                continue
-            if (not is_method or other.co_name in entered_methods) and writes.function(other, other.co_filename):
-                found.add(Unreached(SourceLine(other.co_filename, other.co_firstlineno), other.co_name))
-    return sorted(found, key=lambda one: (not is_user_file(one.line.file), one))
+        nodes = set(nodes_in(code, skipped))
+        if visits.live:
+            nodes &= visits.live
+        for call in _calls_never_made(code, nodes, executed):
+            if writes.call_may_write(call, code.co_filename):
+                found.add(Unreached(SourceLine(code.co_filename, call.lineno), code.co_name))
+        for function in _functions_never_selected(code, nodes, executed):
+            if writes.function_may_write(function):
+                found.add(Unreached(SourceLine(function.co_filename, function.co_firstlineno), function.co_name))
+    return sorted(found, key=lambda write: (not is_user_file(write.line.file), write))
+
+
+def _calls_never_made(code: CodeType, nodes: set[ast.AST], executed: Executed) -> Iterator[ast.expr]:
+    executed_spans = _executed_spans(code.co_filename, executed)
+    for node in nodes:
+        # A subscript can be a call too, as in `cache[key] = value`.
+        if isinstance(node, ast.Call | ast.Subscript) and not has_instruction(node, executed_spans):
+            yield node
+
+
+def _functions_never_selected(code: CodeType, nodes: set[ast.AST], executed: Executed) -> Iterator[CodeType]:
+    """Yield the functions that some of a function's nodes refer to without calling them, and that have never run."""
+    called_methods = {function.co_name for function in executed} - {"__init__"}
+    for node, target, is_method in executed[code].referents:
+        if node not in nodes or callee_of(node):
+            continue
+        if not isinstance(target, CodeType) or target in executed:
+            continue
+        # In a table of objects, `Refund.run` is an alternative to a `Pay.run` that has run. `Refund.undo` is not.
+        if is_method and target.co_name not in called_methods:
+            continue
+        yield target
 
 
 def uncovered_branches(executed: Executed, *, in_handlers: bool = True) -> Iterator[SourceLine]:
     """Yield the first line of each branch that has never run, in those of the user's functions that have."""
-    for code in (code for code in executed if is_user_file(code.co_filename)):
-        compiled = spans_of(code)  # a docstring, for example, has no instructions
-        nodes = nodes_in(code, () if in_handlers else (ast.ExceptHandler,))
-        statements = (node for node in nodes if isinstance(node, ast.stmt) and contains_any(node, compiled))
-        groups = groupby(statements, partial(contains_any, spans=_spans_in(code.co_filename, executed)))
-        yield from (SourceLine(code.co_filename, next(group).lineno) for has_run, group in groups if not has_run)
+    skipped = () if in_handlers else (ast.ExceptHandler,)
+    for code in executed:
+        if not is_user_file(code.co_filename):
+            continue
+        executed_spans = _executed_spans(code.co_filename, executed)
+        has_previous_run = True
+        for statement in _compiled_statements(code, skipped):
+            has_run = has_instruction(statement, executed_spans)
+            if has_previous_run and not has_run:
+                yield SourceLine(code.co_filename, statement.lineno)
+            has_previous_run = has_run
 
 
-def _spans_in(file: str, executed: Executed) -> set[Span]:
-    """Return the source that has run. A comprehension has its own code object, but is part of the outer function."""
-    own = (code for code in executed if code.co_filename == file)
-    return {span for code in own for span in spans_of(code, {offset for _, offset in executed[code].arcs})}
+def _compiled_statements(code: CodeType, skipped: tuple[type, ...]) -> Iterator[ast.stmt]:
+    """Yield the statements that can run. A docstring, for example, has no instructions."""
+    all_spans = spans_of(code)
+    for node in nodes_in(code, skipped):
+        if isinstance(node, ast.stmt) and has_instruction(node, all_spans):
+            yield node
+
+
+def _executed_spans(file: str, executed: Executed) -> set[Span]:
+    """Return the source that has run in a whole file, because a function's comprehensions have their own code."""
+    spans = set()
+    for code, visits in executed.items():
+        if code.co_filename == file:
+            offsets = {offset for _, offset in visits.arcs}
+            spans |= spans_of(code, offsets)
+    return spans
