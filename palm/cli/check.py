@@ -1,4 +1,119 @@
-"""`palm check`: finds races and lost effects in a server, by comparing it with its own serial behaviour."""
+"""`palm check`: finds races and lost effects in a server, by comparing it with its own serial behaviour.
+
+### palm check
+
+These are the detailed rules of [`palm check`](check.md), and `palm check --help` lists its options. Name the server as
+for `palm run`. `--budget S` sets the seconds of CPU time, not counting imports, and `--max-runs N` limits the number of
+runs. Both also apply with `--only-required`.
+
+For reports, use `--html FOLDER`, `--junit FILE` or `--json`. The JSON has the keys `errors`, `questions`, `accepted`,
+`checked`, `not_checked`, `examples`, `notes`, `runs`, `complete`, `runs_left` and `budget_needed` (in seconds).
+
+If a replayed run passes, the command explores the same calls again, because a change may only have moved the bug.
+
+An exception is never a mere repetition: a function that raises "already exists" when its own message is redelivered
+tells the caller that a successful call has failed. A harmful repetition, such as a double charge after a crash, is
+still only a question. Outcomes are read after tasks and background threads have had time to finish, and an HTTP request
+counts only if it was accepted.
+
+#### Accepted findings
+
+`--accept` saves an id in the nearest `pyproject.toml`:
+
+```toml
+[tool.palm.check]
+accepted = ["shop.pay:mail"]
+```
+
+A question's id names the function and the target of the effect, so it survives edits. An error can be accepted too,
+such as a status of `processing` that other calls are meant to see. Its id depends on the functions and the wrong
+outcome, but not on line numbers or arguments, so the function's other errors are still reported. The id of an unreached
+line looks like `shop.pay:unreached:refund`.
+
+#### Required runs
+
+A checked function has had delays and faults at the operations in its helpers, libraries and tasks too, and at the first
+three writes of a loop. If it is `async` or has a `concurrency` above 1, it has also raced with itself on one instance,
+where calls share memory. A run is skipped if it would
+[repeat an earlier one](internals/simulator.md#how-palm-check-skips-equivalent-runs). The remaining budget goes to
+optional runs: other pairs on one instance, three concurrent calls, and faults during races.
+
+A function is not checked in these cases:
+
+- The budget ended first. The command then estimates how many runs are left.
+- All its calls or their tasks raised, or a task that it enqueued never ran.
+- Some of your code that may write is unreached. That includes the handlers in a table that the function uses.
+- Its calls changed no data, and some code of a library that may write is unreached. Code that a setting has switched
+  off does not count.
+- It did something that the simulator cannot run or see, such as starting a process or writing a file from C.
+- Two calls raced on a value that differs in every run and so cannot be compared, such as a count that decays with time.
+
+Your other unreached branches, and the other unreached writes of libraries, are listed as notes. They do not affect the
+exit code.
+
+#### Generated calls
+
+Arguments respect constraints such as e-mail addresses, URLs, patterns and ranges. Values from earlier calls and from
+the rows of `--setup` are matched by type and name. The command changes one argument at a time, up to 60 times for each
+function, and keeps the calls that reach something new. It tries:
+
+- Each value of a `Literal` or an enum, and each optional parameter or field.
+- The strings and numbers that the function compares an argument or a dict's key with, and the numbers next to those.
+- While a branch is unreached, also zero and the other numbers that the function has read or compared. A number above
+  ten million is left out, and so is one that makes the call do many times more work.
+
+Up to 30 further calls have longer lists. Their lengths are the numbers up to 100 that the function compares, and two
+calls with the longest list that fits a limit then race. A call with a `dict` also races with one that has another key.
+
+In `--call`, write a text payload as a JSON string. A function that the server enqueues as a task is checked through its
+callers, unless you give it an example.
+
+#### Services in a check
+
+| The server uses | It gets |
+| --- | --- |
+| SQLite, at any path | a database in the working directory |
+| PostgreSQL with psycopg or psycopg2, at any address | the database of `sim.postgres()` |
+| Redis or SMTP, at any address | a simulated server |
+| HTTP, at any address | a stub that answers `200 {}` |
+| the store and tasks | the simulated cluster's own |
+
+The temporary directory starts empty too, and the set-up function can copy files into `sim.folder`. That function is
+also called once before the server is imported, so the import sees its variables. Files that the import creates are kept
+for every run. Each instance has its own globals, including those of libraries other than drivers and frameworks.
+
+For any server that sets Django up, the command migrates the database once. Enqueued tasks run on simulated workers, if
+their backend is PALM's. Django's own mail backends are replaced with SMTP.
+
+#### What palm check isolates
+
+From the import until the process exits, the command simulates or refuses Python's sockets, subprocesses, and writes
+outside the run's folder, including pyarrow's. The native drivers of MySQL, MariaDB, Oracle, SQL Server, ODBC, DuckDB,
+LMDB, Kafka, gRPC, ZeroMQ, curl and memcached are refused; replace those clients in the set-up function.
+
+Connections at import time are refused, except to SQLite. If your import catches that error and continues, the command
+warns you. The constructor may connect, unless it waits for a thread, as a connection pool does.
+
+Reading files is allowed, and Python writes its bytecode cache. The following can escape, so run a server that uses them
+without production credentials, or in a container without a network:
+
+- Other C extensions that open files or sockets themselves, such as h5py and pyarrow's file system classes, and calls
+  through `ctypes`.
+- The private modules of a driver, such as `psycopg2._psycopg`, and SQL that reaches out by itself: DuckDB's default
+  connection, PostgreSQL's `COPY ... PROGRAM` and `dblink`, and `ATTACH` on a connection that does not come from
+  `sqlite3.connect`.
+- `os.open` and `os.mkfifo` with `dir_fd`, and descriptors that the command inherits.
+
+#### Further bugs that a check misses
+
+- State that differs between instances even in serial runs.
+- Bugs that need a pause longer than 8 s, or more than 11 calls to reach a limit.
+- Bugs in the tasks of other queues, such as Celery, whose workers do not run, and in a framework's own branches that no
+  call reaches.
+- Bugs in an unreached branch that is only a note, or whose write
+  [is not recognized](internals/simulator.md#how-palm-check-finds-unreached-writes).
+- Most wrong orders, wrong times, and a lost key that would have expired.
+"""
 
 from __future__ import annotations
 
