@@ -1,11 +1,11 @@
 """The graceful shutdown of a server instance: it finishes its messages, then hands over its leadership and its replica
-of the key-value store.
+of the key-value store. It runs `on_stop` before it waits for the work of other instances.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Callable, Coroutine
+from typing import Awaitable, Callable, Coroutine
 
 from palm.core.event import Deposed, DrainRequested, FunctionsUnavailable
 from palm.core.message import Instance
@@ -60,6 +60,7 @@ class Shutdown:
         election: Election,
         warn: Callable[[str], None],
         is_running: Callable[[], bool],
+        run_on_stop: Callable[[], Awaitable[None]],
     ) -> None:
         """Prepare for a shutdown. `is_running` returns whether a function is running on this instance."""
         self.is_node_drained = False
@@ -74,14 +75,24 @@ class Shutdown:
         self._election = election
         self._warn = warn
         self._is_running = is_running
+        self._run_on_stop = run_on_stop
+        self._has_run_on_stop = False
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
     @property
     def is_drained(self) -> bool:
         return self.is_node_drained and not self._server_node.tasks
 
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the instance's own work has ended. An outgoing leader may still be waiting for its workers."""
+        if isinstance(self._node, ButterflyNode) and self._node.is_outgoing:
+            return not (self._node.leader_link.unfinished or self._is_running() or self._server_node.tasks)
+        return self.is_drained
+
     async def drain(self, record: InstanceRecord | None, timeout_s: float, extend: Callable[[], bool]) -> bool:
-        """Announce the shutdown in the registry record `record`, and wait for the instance's messages to finish.
+        """Announce the shutdown in the registry record `record`, wait for the instance's messages to finish, and run
+        `on_stop`.
 
         Returns False if some messages were still unfinished after `timeout_s` seconds. If this instance is the leader,
         it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. If the leader has
@@ -97,7 +108,7 @@ class Shutdown:
         await wait_until(host, lambda: not self._handover.is_waiting_for_successor(), POLL_INTERVAL_NS)
         started_at = host.now()
         until, resign_at = started_at + int(timeout_s * 1e9), started_at + HANDOVER_TIMEOUT_NS
-        while (is_extended := not self.is_drained and extend()) or host.now() < until:
+        while (is_extended := not self._is_idle and extend()) or host.now() < until:
             if is_extended:
                 until = host.now() + int(timeout_s * 1e9)
             if self.is_drained and record is not None:
@@ -106,19 +117,47 @@ class Shutdown:
                 must_lead = isinstance(self._node, ButterflyNode) and self._node.must_keep_leading
                 if self._election.is_leader and (self.is_drained or (host.now() >= resign_at and not must_lead)):
                     await self._hand_over()
-                if self.is_drained and not self._election.is_leader:
+                if self._is_idle and not self._election.is_leader:
                     break
             await host.sleep(POLL_INTERVAL_NS)
         if record is not None:
             record.publish_drained()
         await self.run_request(self._resign())
+        if self._is_idle and not self.is_drained:
+            self._stop_own_functions()
         if not await self._handover.wait(until):
             self._warn(
                 f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
             )
-        is_drained = self.is_drained
-        await self._linger(min(until, host.now() + MAX_LINGER_NS))
-        return is_drained
+        is_idle = self._is_idle
+        await self._linger(until)
+        await self._run_on_stop_once()
+        if is_idle:
+            await self._stay_while_needed(until, timeout_s, extend)
+        return is_idle
+
+    async def _stay_while_needed(self, until: int, timeout_s: float, extend: Callable[[], bool]) -> None:
+        """Wait for the messages that this instance has passed on, if they would run again without it."""
+        host = self._host
+        if self.is_drained and not self._server_node.is_needed(host.now()):
+            return
+        while not self.is_drained or self._server_node.is_needed(host.now()):
+            if not self.is_drained and extend():
+                until = host.now() + int(timeout_s * 1e9)
+            if host.now() >= until:
+                return
+            await host.sleep(POLL_INTERVAL_NS)
+        await self._linger(until)
+
+    async def _run_on_stop_once(self) -> None:
+        if not self._has_run_on_stop:
+            self._has_run_on_stop = True
+            await self._run_on_stop()
+
+    def _stop_own_functions(self) -> None:
+        """Keep a leader without workers from running the remaining parts of its scattered messages itself."""
+        if isinstance(self._node, ButterflyNode):
+            self._driver.post_now(FunctionsUnavailable(frozenset(), "its shutdown"))
 
     async def _hand_over(self) -> None:
         """Give up the leadership, unless running functions would then lose the store."""
@@ -127,9 +166,10 @@ class Shutdown:
         is_hurried = self.is_drained and self._request_time_left_ns <= 0
         siblings = None if is_hurried else await self._handover.siblings()
         if siblings is not None and self._is_store_needed_here(siblings):
-            if isinstance(self._node, ButterflyNode):
-                # It would otherwise run all remaining parts of its scattered messages itself.
-                self._driver.post_now(FunctionsUnavailable(frozenset(), "its shutdown"))
+            self._stop_own_functions()
+            # A store that is in use may still be written by the other functions, and `on_stop` should see their writes.
+            if not self._store.replica.store.epoch and not self._has_own_work():
+                await self._run_on_stop_once()
             await host.sleep(SIBLING_POLL_INTERVAL_NS)
             return
         await self.run_request(self._resign())
@@ -149,9 +189,11 @@ class Shutdown:
         """Whether functions are running somewhere, and no other instance can become the store's primary."""
         if not all(other.draining for other in siblings):
             return False
+        return self._has_own_work() or not all(other.drained for other in siblings)
+
+    def _has_own_work(self) -> bool:
         # A parallel server's leader may hold messages that only its successor can finish.
-        has_own_work = not self.is_drained if isinstance(self._node, ServerNode) else self._is_running()
-        return has_own_work or not all(other.drained for other in siblings)
+        return not self.is_drained if isinstance(self._node, ServerNode) else self._is_running()
 
     async def _linger(self, until: int) -> None:
         """Wait until all peers have confirmed that nothing is in transit to or from this instance.
@@ -161,15 +203,16 @@ class Shutdown:
         not know whether it ran.
         """
         host, node = self._host, self._server_node
+        until = min(until, host.now() + MAX_LINGER_NS)
         while True:
-            announced_at, rejected = host.now(), node.counters.rejected
+            announced_at = host.now()
             had_sent_everything = node.has_sent_everything(announced_at)
             self._driver.post_now(DrainRequested())
             await host.sleep(LINGER_NS)
             await wait_until(
                 host, partial(self._node.is_drain_confirmed, announced_at), POLL_INTERVAL_NS, until - host.now()
             )
-            if host.now() >= until or (had_sent_everything and node.counters.rejected == rejected):
+            if host.now() >= until or (had_sent_everything and node.late_batch_at < announced_at):
                 return
 
     async def run_request(self, request: Coroutine[object, object, None]) -> None:

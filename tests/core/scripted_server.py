@@ -71,6 +71,7 @@ class ScriptedServer(Process):
         functions, is_sink = tuple(self.stages), KINDS[name] == "SinkServer"
         record = instance_of(name, len(world.processes), functions=functions)
         record = replace(record, kind=KINDS[name], slots=(self.slots,) * len(functions), confirms_parts=True)
+        record = replace(record, hands_over=True)
         options = {"peer": record.peer, "server": name, "functions": functions, "max_in_flight": limit}
         options |= {"now": world.now, "slots": dict.fromkeys(functions, self.slots)}
         if name == "reduce":

@@ -63,6 +63,7 @@ FAULTS = {
     "cut": Excuses(45),
     "crash": Excuses(12),
     "poison": Excuses(12),
+    "restart": Excuses(2, may_repeat=False, may_lose=False),
 }
 SMALL_LIMIT = 4
 """A limit on an instance's unfinished messages that the jobs exceed."""
@@ -277,6 +278,8 @@ class Example:
             case "drain":
                 world.at(world.now + rng.choice([0, 100 * MS]), self.start_server, server.name)
                 world.drain(server)
+            case "restart":
+                self.restart(rng.sample(self.servers, len(self.servers)))
             case "delay" | "double" | "lose":
                 world.noise[self.fault] = world.now + 300 * MS
                 self.late_ns += 150 * MS
@@ -300,6 +303,14 @@ class Example:
                 world.is_cut_noticed = rng.random() < 0.5
             case "crash":
                 self.crash(server)
+
+    def restart(self, servers: list[ScriptedServer]) -> None:
+        """Replace every instance, each while the previous ones may still be draining."""
+        at = self.world.now
+        for server in servers:
+            self.world.at(at, self.start_server, server.name)
+            self.world.at(at + 10 * MS, self.world.drain, server)
+            at += self.rng.choice([0, 20, 200]) * MS
 
     def crash(self, server: ScriptedServer) -> None:
         if server.is_alive:
@@ -362,7 +373,7 @@ class Example:
             reach("a function is retried")
             # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the
             # count of tries can start again, and a cancellation can be lost."
-            is_handed_over = self.fault in ("drain", "resign", "lapse")
+            is_handed_over = self.fault in ("drain", "restart", "resign", "lapse")
             backoff_ns = 0 if is_handed_over else BACKOFF_NS
             assert any(one.tries == call.tries - 1 and one.ends_at + backoff_ns <= call.started_at for one in earlier)
         repeated = [one for one in earlier if one.tries == call.tries]
@@ -370,11 +381,10 @@ class Example:
         is_retried = self.script.action(call.stage, call.payload) in ("recover", "keep raising")
         # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
         # of tries can start again, and a cancellation can be lost."
-        may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "unable"))
+        may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "restart", "unable"))
         if repeated and not may_lose_count:
             reach("a function runs again after a fault")
-            may_repeat = self.excuses.may_repeat or self.may_repeat_after_drain
-            assert may_repeat and not spec.at_most_once, "a function ran twice"
+            assert self.excuses.may_repeat and not spec.at_most_once, "a function ran twice"
         # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
         # of tries can start again, and a cancellation can be lost. A cancellation can also miss a message that a full
         # instance has rejected, or that is waiting for its turn in an ordered sink."
@@ -385,18 +395,6 @@ class Example:
     @property
     def is_visited_twice(self) -> bool:
         return len(self.names) < len(list(self.script.stages()))
-
-    @property
-    def may_lose_after_drain(self) -> bool:
-        """Whether a stage may have rejected a message whose earlier result only a drained instance had."""
-        # Limit in docs/guarantees.md: "If the route visits one server twice or an instance is full, a function that has
-        # finished can therefore run again, and an at-most-once message can fail with `FateUnknown`."
-        return self.fault == "drain" and (self.limit == SMALL_LIMIT or self.is_visited_twice)
-
-    @property
-    def may_repeat_after_drain(self) -> bool:
-        # Limit in docs/guarantees.md: "An ordinary message that takes more than 5 s can run again too."
-        return self.may_lose_after_drain or (self.fault == "drain" and "dawdle" in self.script.actions)
 
     def check_outcome(self, job: Job, message: Message, payload: Payload, status: int) -> None:
         now = self.world.now
@@ -411,7 +409,7 @@ class Example:
             is_shed = job.spec.endless and decode_overloaded(payload)
             assert message.expires and (is_shed or now >= message.expires - MS), "expired early"
         elif status == Status.UNKNOWN_FATE:
-            assert job.spec.at_most_once and (self.excuses.may_lose or self.may_lose_after_drain)
+            assert job.spec.at_most_once and self.excuses.may_lose
         else:
             stages = self.script.route[: [*(stage.server for stage in self.script.route), "reduce"].index("reduce")]
             self.check_result(self.script.run(stages, [message.name]), payload, status, message)
@@ -469,7 +467,7 @@ class Example:
         if self.fault == "none" and self.limit != SMALL_LIMIT:
             self.check_stop_requests(job)
         # Limit in docs/api.md: "The replacement can still repeat messages, so the function must be idempotent."
-        if not (self.excuses.may_repeat or self.may_repeat_after_drain):
+        if not self.excuses.may_repeat:
             ordered = [call for message in job.messages for call in message.calls if call.stage.server == "order"]
             assert ordered == sorted(ordered, key=lambda call: call.started_at), "out of order"
 
@@ -530,9 +528,20 @@ def test_messages_end_as_in_plain_python(seed: int) -> None:
     Example(Random(seed)).run()
 
 
+@pytest.mark.parametrize("fault", ["drain", "restart"])
+@random_examples(40)
+def test_graceful_stops_fail_and_repeat_nothing(fault: str, seed: int) -> None:
+    Example(Random(seed), fault).run()
+
+
 @pytest.mark.parametrize(
     ("seed", "fault", "server"),
     [
+        pytest.param(140, "drain", "plain", id="a draining instance sends an at-most-once message to itself"),
+        pytest.param(149, "drain", "plain", id="a draining instance sends to a full one"),
+        pytest.param(290, "drain", "zip", id="a draining sink has the results for a later sink"),
+        pytest.param(162, "drain", "source", id="a part is slow, and its source has exited"),
+        pytest.param(104, "drain", "scatter", id="a worker has a slow part when its leader drains"),
         pytest.param(6556, "none", "parallel", id="a retry waits for a worker that another job has blocked"),
         pytest.param(322, "none", "order", id="a cancelled message waits in an ordered sink"),
         pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),

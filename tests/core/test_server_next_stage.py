@@ -422,4 +422,4 @@ def test_message_that_has_ended_is_not_returned_to_its_sender_as_a_payload(statu
     server.post(ControlReceived(sender, Hello(1, server.peer, "palm", "one", paced=True)), DrainRequested())
     server.receive(0, 1, peer=sender, header=CHAINED.at_stage(1), statuses=[status, Status.OK])
     assert server.sent_to(sender) == [Item(1, b"1", Status.AWAY)]
-    assert server.sent_to(CLIENT) == [Item(0, b"two.g", Status.AWAY)]
+    assert server.sent_to(CLIENT) == [Item(0, b"0", status)]

@@ -242,12 +242,13 @@ class World:
             process.after(POLL_NS, self._await_drain, process, resign_at)
 
     def _linger(self, process: Process) -> None:
-        announced_at, rejected = self.now, process.node.counters.rejected
+        announced_at = self.now
+        server = process.node.server if isinstance(process.node, ButterflyNode) else process.node
 
         def exit_if_confirmed() -> None:
             if not process.node.is_drain_confirmed(announced_at) and self.now < announced_at + NS:
                 process.after(POLL_NS, exit_if_confirmed)
-            elif process.node.counters.rejected > rejected:
+            elif server.late_batch_at >= announced_at or server.is_needed(self.now):
                 self._linger(process)
             else:
                 process.is_alive = False

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import compress, filterfalse, groupby, repeat
-from typing import Any, Final, Iterable, Mapping, NamedTuple, Sequence
+from typing import Any, Container, Final, Iterable, Mapping, NamedTuple, Sequence
 
 from msgspec import Struct
 
@@ -354,6 +354,10 @@ class DedupTable:
         """Whether the message is running on this instance or has a cached outcome."""
         return item in self._outcomes
 
+    def has_messages_from(self, sequence: int) -> bool:
+        """Whether this message or a later one is running on this instance or has a cached outcome."""
+        return any(int(item) >= sequence for item in self._outcomes)
+
     def known_among(self, items: Sequence[int]) -> set[int]:
         """Return those of the messages that are running on this instance or have a cached outcome."""
         outcomes = self._outcomes_with(items)
@@ -555,6 +559,10 @@ class DedupTable:
         for item in items:
             if self._destinations.get(item) == peer:
                 del self._destinations[item]
+
+    def record_declined(self, sequences: Container[int], peer: Peer) -> None:
+        """Like `record_returned`, for all results and parts of these messages."""
+        self.record_returned([item for item in self._destinations if int(item) in sequences], peer)
 
     def may_have_received(self, items: Sequence[int], peer: Peer) -> bool:
         """Whether `peer` may have received all of these messages earlier."""

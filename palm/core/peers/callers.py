@@ -104,6 +104,10 @@ class Callers:
         """Whether unstarted messages can be handed back to the caller, so that it can send them to another instance."""
         return peer is not None and peer in self._last_received_at and self._paced.get(peer, False)
 
+    def is_draining(self, peer: Peer | None) -> bool:
+        """Whether the caller is an instance that is about to exit."""
+        return peer in self._last_received_at and self._paced.get(peer) is False
+
     def mark_draining(self, peer: Peer) -> None:
         if peer in self._paced:
             self._paced[peer] = False

@@ -28,7 +28,7 @@ from palm.core.server.done_reports import DoneReporter
 from palm.core.server.in_flight import AcceptedBatch, InFlight
 from palm.core.server.rejections import Rejections
 from palm.core.server.replies import Replies
-from palm.core.server.results import ResultSender, with_latest_sender
+from palm.core.server.results import ResultSender
 from palm.core.server.shedding import Shedder
 from palm.core.server.state import ServerState
 
@@ -181,7 +181,7 @@ class Completion:
                 self._tables.limit_cache_size(header, sequences, payloads)
         if statuses is not None:
             self._state.counters.expired += statuses.count(Status.EXPIRED)
-        if len(needed_indices) < len(sequences) and not with_latest_sender(table, header).direction:
+        if len(needed_indices) < len(sequences) and not self._state.with_latest_sender(table, header).direction:
             self._state.counters.stale += len(sequences) - len(needed_indices)
             sequences, payloads, statuses = select_outcomes(sequences, payloads, statuses, needed_indices)
         if not sequences:

@@ -6,22 +6,21 @@ from dataclasses import dataclass
 from typing import Container, Sequence
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.effect import Effect, Send, Withdraw
+from palm.core.effect import Effect, Send, SendControl, Withdraw
 from palm.core.message import (
     Batch,
+    Declined,
     Direction,
     Header,
     Peer,
     Recall,
     Retry,
     Status,
-    partition_messages,
 )
 from palm.core.peers.callers import Callers
 from palm.core.server.dedup_tables import DedupTables, table_key
 from palm.core.server.in_flight import AcceptedBatch, InFlight, withdrawals
 from palm.core.server.replies import Replies
-from palm.core.server.results import with_latest_sender
 from palm.core.server.state import ServerState
 
 
@@ -87,7 +86,7 @@ class Rejections:
         if self._state.join == "order" or (header.at_most_once and header.parts):
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
         if header.direction:
-            return self._state.leader_accepts_returns and sender == self._state.leader
+            return self._state.can_return_to_leader(header) and self._state.works_for(sender)
         return header.stage == 0 or self._callers.accepts_returns(sender)
 
     def _can_client_resend(self, accepted: AcceptedBatch) -> bool:
@@ -104,15 +103,29 @@ class Rejections:
         """Reject newly arrived messages. If the messages are rejected because their client is disconnected or not
         reading results, the rejection is sent to the client instead of to the previous stage.
         """
-        is_client_stalled = self._is_stalled(accepted.header.job.client)
-        batch = accepted.batch
-        if not self.can_return(accepted) or (is_client_stalled and not accepted.header.direction):
-            return self.reject_to_client(accepted.table, batch, now)
-        # Returning a message overwrites its status. One that has failed, expired or produced nothing at an earlier
-        # stage would then come back as an ordinary payload.
-        ended, rest = partition_messages(batch, [index for index, status in enumerate(batch.statuses or ()) if status])
-        effects = self.reject_to_client(accepted.table, ended, now) if ended else []
-        return effects + self.return_to_sender(accepted, rest.sequences, self._state.rejection_status, now)
+        header, batch = accepted.header, accepted.batch
+        is_client_stalled = self._is_stalled(header.job.client) and not header.direction
+        if is_client_stalled or not (self.can_return(accepted) or self._can_return_on_arrival(accepted)):
+            return self.reject_to_client(accepted.table, batch, now) + self.decline(accepted.sender, batch)
+        return self.return_to_sender(accepted, batch.sequences, self._state.rejection_status, now)
+
+    def _can_return_on_arrival(self, accepted: AcceptedBatch) -> bool:
+        """Whether messages that have only just arrived can be returned, although accepted ones could not.
+
+        A draining sender does not exit before their arrival is confirmed. A draining instance rejects every duplicate
+        too, so it needs no attempt numbers for at-most-once parts.
+        """
+        header = accepted.header
+        if header.direction or accepted.sender not in self._callers.paced_callers():
+            return False
+        return self._state.draining or not (header.at_most_once and header.parts)
+
+    def decline(self, sender: Peer | None, batch: Batch) -> list[Effect]:
+        """Tell an earlier stage not to resend these messages to this instance, if it is draining."""
+        header = batch.header
+        if sender is None or header.direction or not (self._state.draining and header.stage):
+            return []
+        return [SendControl(sender, Declined(header.job, tuple(sorted(set(map(int, batch.sequences)))), header.stage))]
 
     def return_to_sender(
         self, accepted: AcceptedBatch, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
@@ -123,20 +136,20 @@ class Rejections:
         table = accepted.table
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
-        header = with_latest_sender(table, accepted.header)
+        header = self._state.with_latest_sender(table, accepted.header)
         running = list(filter(table.unmark_running, sequences))
         if retry is None:
             self._state.counters.rejected += len(running)
         # A leader counts cancelled messages until it gets a reply.
         items = list(sequences) if header.direction else running
-        if not items or (header.direction and not self._state.leader_accepts_returns):
+        if not items or (header.direction and not self._state.can_return_to_leader(header)):
             return []
         # A sender that has begun to drain since it recalled the messages is still waiting for them.
         is_recalled = retry is None and accepted.sender in self._callers.paced_callers()
         accepts_returns = self._callers.accepts_returns(accepted.sender) or is_recalled
         if not header.direction and (header.stage == 0 or accepted.header.direction or not accepts_returns):
             return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)
-        attempts = table.mark_rejected(items) if header.at_most_once else None
+        attempts = table.mark_rejected(items) if header.at_most_once and not header.parts else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
         batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
         if header.direction:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Join
 from palm.core.effect import Effect, Send
 from palm.core.message import (
     Batch,
+    Direction,
+    Header,
     Peer,
     Status,
 )
@@ -49,6 +52,8 @@ class ServerState:
     """
     leader: Peer | None = None
     """The peer id of this worker's leader, or None if there is none."""
+    outgoing_leaders: dict[int, Peer] = field(default_factory=dict)
+    """The leaders that have resigned in a drain and are finishing their messages, by term."""
     leader_accepts_returns: bool = False
     """Whether this worker may return unstarted messages to its leader. Leaders of releases up to 0.2.0 do not accept
     returned messages.
@@ -71,6 +76,25 @@ class ServerState:
         """
         return self.accepts_from_clients and self.join != "order"
 
+    def works_for(self, peer: Peer | None) -> bool:
+        return peer == self.leader or peer in self.outgoing_leaders.values()
+
+    def can_return_to_leader(self, header: Header) -> bool:
+        """Whether the leader that has sent messages with this header accepts returned messages."""
+        return self.leader_accepts_returns or header.term in self.outgoing_leaders
+
+    def with_latest_sender(self, table: DedupTable, header: Header) -> Header:
+        """Return a version of `header` that addresses results to the client or leader that most recently sent the job's
+        messages to this stage. An outgoing leader still gets the results of its own messages.
+        """
+        latest = table.header
+        if latest is header or (latest.direction, latest.term) == (header.direction, header.term):
+            return header
+        if header.term in self.outgoing_leaders:
+            return header
+        return header.with_direction(Direction(latest.direction), latest.term)
+
     def send_to_leader(self, batch: Batch) -> list[Effect]:
         """Send a batch to this worker's leader, or drop the batch if the worker has no leader."""
-        return [] if self.leader is None else [Send(self.leader, batch)]
+        leader = self.outgoing_leaders.get(batch.header.term, self.leader)
+        return [] if leader is None else [Send(leader, batch)]

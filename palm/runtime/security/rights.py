@@ -12,7 +12,7 @@ from typing import Callable, Mapping
 
 from palm.core.effect import Invoke
 from palm.core.event import Finished
-from palm.core.message import Cancel, Control, Failure, Header, Leave, Payload, Peer, Status, StopRequest
+from palm.core.message import Cancel, Control, Declined, Failure, Header, Leave, Payload, Peer, Status, StopRequest
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.runtime.security.membership import Membership
@@ -86,7 +86,7 @@ class Rights:
             return True
         if isinstance(message, Header):
             return message.job.client == peer
-        return not isinstance(message, Cancel | StopRequest) or message.job.client == peer
+        return not isinstance(message, Cancel | StopRequest | Declined) or message.job.client == peer
 
 
 def restrictions_of(functions: Mapping[str, Function]) -> dict[str, tuple[str, ...]]:
