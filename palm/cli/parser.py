@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
+from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from palm.cli.passwords import hide_passwords
@@ -25,13 +26,16 @@ class CommandParser(argparse.ArgumentParser):
     """Hint that is appended to the error for an extra positional argument."""
     accepts_free_text = False
     """Whether positional arguments include free text, which may begin with a dash."""
+    _arguments: Sequence[str] = ()
 
     def error(self, message: str) -> NoReturn:
         if self.accepts_free_text and "required" in message:
             message += "; if an argument begins with a dash, write -- before it"
         positionals = [str(action.metavar or action.dest) for action in self._actions if not action.option_strings]
         usage = f"usage: {' '.join([self.prog, '[options]', *positionals])}; see {self.prog} --help"
-        self.exit(self.usage_exit_code, f"{one_line(f'{self.prog}: {hide_passwords(message)} ({usage})')}\n")
+        self.exit(
+            self.usage_exit_code, f"{one_line(f'{self.prog}: {hide_passwords(message, self._arguments)} ({usage})')}\n"
+        )
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # argparse's own signature
         """Parse the arguments, and report unknown options in the subcommand's own parser.
@@ -39,6 +43,7 @@ class CommandParser(argparse.ArgumentParser):
         By default, argparse reports an unknown option from the top-level parser. The top-level parser does not know the
         subcommand's options, so it could not suggest the correct spelling.
         """
+        self._arguments = args or ()
         known, unknown = super().parse_known_args(args, namespace)
         if unknown and " " in self.prog:
             options = [name for action in self._actions for name in action.option_strings]

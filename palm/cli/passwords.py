@@ -1,42 +1,61 @@
-"""Hides passwords in error messages, which quote arguments and often end up in a log."""
+"""Hides passwords in error messages, which quote arguments and often end up in a log.
+
+Arbitrary text is searched only for `scheme://user:secret@`. Any other secret is hidden only if the command's own
+arguments or `PALM_*` variables contain it, and only next to the text that surrounds it there.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 import sys
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import NamedTuple
 
-_IN_URL = re.compile(
-    r"""
-    (?<!\w)
-    (?! https?://[^\s/:]*:\d+[/,"] )           # a web address with a port is left alone, even if its path has an @
-    (?! (?:\d\dT)? \d\d:\d\d )                 # so is a time of day: scanning on from each would take quadratic time
-    ( \w* :/+ [^\s/:\["]* :                    # the user; a URL that was read as a path has only one slash
-      | \w+ : (?= [^\s/]+ @ [\w.-]+ : \d{4} )  # or that of an etcd endpoint, which has a port but no scheme
-    )
-    (?: \S+ (?=@)                              # up to the last @, because the password may have an unescaped one
-      | [^\s/]{20,}                            # too long for a port, so the message was cut before the @
-    )
-    """,
-    re.VERBOSE,
-)
-_AS_PARAMETER = re.compile(r"(password\s*=\s*|-password (?!\(did ))(?:'[^']*'|[^\s&]+)", re.IGNORECASE)
-"""Matches in a PostgreSQL connection string, and after an option such as `--password`, which PALM does not have."""
-_WITH_SPACE = re.compile(
-    r"""
-    (?: --[\w-]+= )?
-    (?: \w+ :// [^\s/:]* (?! :\d+/ )           # the user of a URL, and not its host
-      | \w+ (?= :[^/] .* :\d+ $ )              # or that of an etcd endpoint
-    )
-    ( : .* [ ] .* @ )
-    """,
-    re.VERBOSE,
-)
-"""Matches an argument of the command. In a message, such a password cannot be told from the words after a URL."""
+from palm.core.text.printable import one_line
+
+_IN_TEXT = re.compile(r"""(?<=\w)(://[^\s/?#@:"\[]*:)[^\s/?#"]+(?=@)""")
+
+_ENDPOINT = re.compile(r"(?:^|,)(?:--[\w-]+=)?(?:\w+://)?([\w.-]+:)(?!//)(.+?)(@)[\w.-]+:\d+(?=,|$)", re.DOTALL)
+_URL = re.compile(r"^(?:--[\w-]+=)?(?!https?://[^/:]*:\d+[/,?])[\w+]+:/(/[^/:\[]*:)(.+)(@)", re.DOTALL)
+"""The password reaches to the last `@`, because it may have an unescaped one. A web address with a port has none."""
+_PARAMETER = re.compile(r"(password\s*=\s*)('(?:[^'\\]|\\.)*'|[^\s&]+)()", re.IGNORECASE)
+
+MIN_CUT_CHARS = 8
+"""A message may quote only the start of a long argument. This much of a secret is enough to recognize it."""
 
 
-def hide_passwords(text: str) -> str:
-    """Replace the passwords of URLs, endpoints and connection strings with asterisks."""
-    for argument in sys.argv[1:]:
-        if found := _WITH_SPACE.match(argument):
-            text = text.replace(found[1], ":***@")
-    return _AS_PARAMETER.sub(r"\1***", _IN_URL.sub(r"\1***", text))
+class _Secret(NamedTuple):
+    before: str
+    text: str
+    after: str
+
+
+def hide_passwords(text: str, arguments: Sequence[str] = ()) -> str:
+    """Replace passwords with asterisks. `arguments` are searched for secrets in addition to `sys.argv`."""
+    for secret in _given_secrets([*sys.argv[1:], *arguments]):
+        for spelling in dict.fromkeys((secret.text, one_line(secret.text), repr(secret.text)[1:-1])):
+            text = _hide(text, secret._replace(text=spelling))
+    return _IN_TEXT.sub(r"\1***", text)
+
+
+def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
+    variables = [value for name, value in os.environ.items() if name.startswith("PALM_")]
+    for value in arguments + variables:
+        in_addresses = _ENDPOINT.findall(value) or _URL.findall(value)
+        yield from map(_Secret._make, in_addresses + _PARAMETER.findall(value))
+    for option, value in pairwise(arguments):
+        if re.fullmatch(r"--([\w-]+-)?password", option) and value:  # PALM has no such option, so its error quotes both
+            yield _Secret(f"{option} ", value, "")
+
+
+def _hide(text: str, secret: _Secret) -> str:
+    text = text.replace("".join(secret), f"{secret.before}***{secret.after}")
+    if len(secret.text) < MIN_CUT_CHARS:
+        return text
+    first, *rest = text.split(secret.before + secret.text[:MIN_CUT_CHARS])
+    for piece in rest:
+        quoted = os.path.commonprefix([piece, secret.text[MIN_CUT_CHARS:]])
+        first += f"{secret.before}***{piece[len(quoted) :]}"
+    return first

@@ -17,6 +17,7 @@ import pytest
 from palm import __version__
 from palm.cli.main import main, make_parser
 from palm.cli.output import print_notice
+from palm.cli.passwords import hide_passwords
 from palm.cli.subcommands import GROUPS, SUBCOMMANDS
 from palm.lab.shrink import Target
 from palm.lab.shrink.saving import write_found
@@ -155,11 +156,34 @@ def test_unknown_password_option_hides_its_value(capsys: pytest.CaptureFixture[s
         '{"at":"2030-01-31T02:00:00Z","by":"worker@one:5555"}',
         "the task video:clean@2030-01-31T02:00:00Z",
         "--password (did you mean '--user'?)",
+        "kafka://127.0.0.1:41001,127.0.0.1:41002,127.0.0.1:41003 has no topic",
+        "the reset-password template is missing",
+        "bad row: user=7 password= (mail.py:7)",
+        "http://localhost:8080?mail=bob@example.com",
     ],
 )
 def test_text_without_a_password_is_printed_whole(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     print_notice("call", text)
     assert capsys.readouterr().err == f"palm call: {text}\n"
+
+
+@pytest.mark.parametrize("source", ["argument", "variable"])
+@pytest.mark.parametrize("text", CONNECTION_STRINGS)
+def test_given_password_is_hidden_only_in_its_context(source: str, text: str, monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["palm", "jobs", *["--journal", text] * (source == "argument")])
+    monkeypatch.setenv("PALM_JOURNAL", text if source == "variable" else "")
+    hidden = hide_passwords(f"cannot open {text!r:.200} for hunter2")
+    assert hidden.count("hunter2") == 1 and hidden.endswith(" for hunter2") and "***" in hidden
+
+
+def test_other_passwords_are_hidden_only_in_a_url() -> None:
+    text = "root:one@10.0.0.1:2379 and amqp://shop:{}@10.0.0.2/orders"
+    assert hide_passwords(text.format("two")) == text.format("***")
+
+
+def test_each_endpoint_of_a_list_keeps_its_host() -> None:
+    text = "root:{0}@one:2379,root:{0}@two:2379"
+    assert hide_passwords(text.format("a b"), [text.format("a b")]) == text.format("***")
 
 
 @pytest.mark.parametrize("arguments", ["run", "scenario check", "job a.b --in"])
