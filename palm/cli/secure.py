@@ -163,7 +163,8 @@ def _show_revocation(revocation: Revocation, args: argparse.Namespace) -> None:
 
 
 def _roles(args: argparse.Namespace) -> int:
-    environment = {**os.environ, "ETCDCTL_API": "3"}
+    # Version 3 of the API is the default from etcdctl 3.4 on, and 3.6 warns about the variable in every command.
+    environment = {name: value for name, value in os.environ.items() if name != "ETCDCTL_API"}
     for option, value in (
         ("ENDPOINTS", ",".join(endpoints(args))),
         ("CACERT", args.ca),
