@@ -74,7 +74,7 @@ def test_misses_die_down(seed: int) -> None:
     load_s, callers = rng.choice([0.05, 0.5, 0.5, 2, 5]), rng.choice([4, 4, 8, 16])
     with models(load_s, seed) as (sim, shares):
         keys = rng.choices([key for share in shares for key in share], k=300)
-        ends = run_callers(sim, keys, clients=rng.choice([1, 2, 4]), callers=callers, seconds=0.005)
+        ends = run_callers(sim, keys, clients=rng.choice([1, 2, 4, callers]), callers=callers, seconds=0.005)
     misses = [is_miss for _, is_miss in ends]
     assert sum(misses) <= 1.5 * INSTANCES * KEYS_EACH and sum(misses[200:]) <= 2, (load_s, callers, sum(misses))
 
@@ -96,6 +96,14 @@ def test_hot_key_still_uses_every_instance(load_s: float, hot_keys: int, clients
         keys = Random(1).choices(shares[0][:hot_keys], k=400)
         ends = run_callers(sim, keys, clients=clients, callers=callers, seconds=seconds)
     assert 200 * seconds / (ends[-11][0] - ends[-211][0]) >= 0.8 * INSTANCES
+
+
+@pytest.mark.parametrize(("seconds", "clients"), [(0.3, 8), pytest.param(0.1, 16, marks=pytest.mark.long)])
+def test_hot_key_spreads_within_a_few_calls_of_callers_with_their_own_clients(seconds: float, clients: int) -> None:
+    with models(0.5) as (sim, shares):
+        ends = run_callers(sim, [shares[0][0]] * 8 * clients, clients=clients, callers=clients, seconds=seconds)
+    third_round, sixth_round = ends[3 * clients][0], ends[6 * clients][0]
+    assert 3 * clients * seconds / (sixth_round - third_round) >= 0.75 * INSTANCES
 
 
 @pytest.mark.parametrize(("load_s", "seconds", "clients"), [(0.5, 1, 1), (5, 1, 1), (0.05, 2, 1), (2, 2, 3)])

@@ -20,6 +20,11 @@ GAIN, LOSS = 3, 2
 
 HOT_SCORE, MAX_SCORE = 8 * GAIN, 20 * GAIN
 
+MAX_WEIGHT = 4
+"""A sender sees only its own keys, so its call also stands for other senders' queued calls, up to this many in all.
+It therefore still takes two calls to make a key hot.
+"""
+
 
 class ColdStart:
     """The state of one sender's calls with a key at one instance."""
@@ -34,12 +39,12 @@ class ColdStart:
         self._timed_count = 0
         self._timed_at = 0
 
-    def record_call(self, key: bytes, now: int, *, is_overload: bool) -> None:
-        """Count a call whose first choice is this instance."""
+    def record_call(self, key: bytes, now: int, *, is_overload: bool, weight: int) -> None:
+        """Count a call whose first choice is this instance, as if it were `weight` calls."""
         if is_overload and not self._score:
             self.key, self._scored_since = key, now
         change = GAIN if is_overload and key == self.key else -LOSS
-        self._score = min(max(0, self._score + change), MAX_SCORE)
+        self._score = min(max(0, self._score + change * min(weight, MAX_WEIGHT)), MAX_SCORE)
 
     def is_hot(self, now: int) -> bool:
         return self._score >= HOT_SCORE and now - self._scored_since >= self.max_busy_ns
