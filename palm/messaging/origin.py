@@ -27,7 +27,7 @@ class Origin(Struct, eq=False):
     """How long the function's own caller will still wait, if that limit is a timeout rather than a deadline."""
     watch: Callable[[], Stop | None] | None = None
     """For a blocking call, returns what the cancellation of the function's message means for the call."""
-    limit: Callable[[], Stop | None] | None = None
+    limit: Callable[[Origin], Stop | None] | None = None
     """Returns what a timeout means for the call by now. Unlike `watch`, it need not be polled often."""
     must_finish: Callable[[], bool] | None = None
     """Returns whether the call continues although its wait has been cancelled."""
@@ -53,7 +53,7 @@ class Origin(Struct, eq=False):
 
     def poll(self, now: int) -> Stop | None:
         """Return what the waiting code must do now, if anything."""
-        stops = [check() for check in (self.watch, self.limit) if check is not None]
+        stops = [self.watch and self.watch(), self.limit and self.limit(self)]
         if Stop.CANCEL in stops:
             self.before_cancelled = None  # the function has no time left
             return Stop.CANCEL

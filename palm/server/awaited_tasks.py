@@ -3,7 +3,7 @@
 `gather(self.acall(...))` makes its call in a task that only the function waits for, whereas the task in
 `await self.rates` may serve other messages too. asyncio has no public API for the difference, so this module reads the
 callbacks of futures, and counts the references to them. It treats anything that it does not recognize as shared, which
-at worst lets work finish. Do not add forms: `palm.server.call_limits` stops the others after a timeout.
+at worst lets work finish. Do not add forms: `palm.server.call_limits` ends the wait for the others.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def awaited_by(task: Any) -> list[Any]:
 def scopes_of(task: Any) -> set[Any]:
     """Return the task groups and timeouts that a waiting task has entered."""
     scopes = set()
-    for value in gc.get_referents(*_suspended_in(task)):
+    for value in gc.get_referents(*suspended_in(task)):
         scope = _bound_to(value) if type(value) is MethodType else value  # `async with` keeps its `__aexit__`
         if issubclass(type(scope), asyncio.TaskGroup | asyncio.Timeout) and id(task) in map(id, vars(scope).values()):
             scopes.add(scope)
@@ -93,7 +93,7 @@ def scopes_of(task: Any) -> set[Any]:
 @none_on_error()
 def is_handling_cancellation(task: Any) -> bool | None:
     """Return whether a waiting task is in an `except` or `finally` block for `JobCancelled`, or a group with one."""
-    errors = [value for value in gc.get_referents(*_suspended_in(task)) if issubclass(type(value), BaseException)]
+    errors = [value for value in gc.get_referents(*suspended_in(task)) if issubclass(type(value), BaseException)]
     return bool(errors) and BaseExceptionGroup("", errors).subgroup(JobCancelled) is not None
 
 
@@ -114,14 +114,14 @@ def _owner_of(task: Any) -> TaskRef | None:
     else:
         owner = _only_waiter_of(task())
     is_gathers_own = not task()._log_destroy_pending  # cleared in the tasks that `gather` creates
-    return weakref.ref(owner) if owner is not None and (is_gathers_own or _is_private(task, owner)) else None
+    return weakref.ref(owner) if owner is not None and (is_gathers_own or is_private(task, owner)) else None
 
 
-def _is_private(task: Any, owner: Any) -> bool:
+def is_private(task: Any, owner: Any) -> bool:
     """Return whether only the local variables of `owner`, and asyncio itself, refer to the task of this `TaskRef`."""
     if any(type(reference) is not weakref.ref for reference in weakref.getweakrefs(task())):
         return False  # it is in a `WeakValueDictionary`
-    suspended = _suspended_in(owner)
+    suspended = suspended_in(owner)
     holders = [owner, *suspended, *_private_containers(suspended), getattr(owner._fut_waiter, "_children", None)]
     holders += [task()._fut_waiter, getattr(task().get_loop(), "_tasks", None)]  # Python 3.14, and the simulator
     known = list(map(id, gc.get_referents(*holders))).count(id(task())) + len(scopes_of(task()))
@@ -142,7 +142,7 @@ def _owner_of_gathering(future: Any) -> Any:
     if (waiter := _only_waiter_of(future)) is None:
         return None
     # Middleware and the simulator drive coroutines from generators, which hold the future that they pass on.
-    drivers = [suspended for suspended in _suspended_in(waiter) if isinstance(suspended, GeneratorType)]
+    drivers = [suspended for suspended in suspended_in(waiter) if isinstance(suspended, GeneratorType)]
     known = _AWAIT_REFERENCES + list(map(id, gc.get_referents(*drivers))).count(id(future))
     unreferenced = object()  # counting has references of its own, which depend on the version of Python
     return waiter if sys.getrefcount(future) - sys.getrefcount(unreferenced) <= known else None
@@ -156,11 +156,11 @@ def _only_waiter_of(future: Any) -> Any:
 
 def _calls_in(task: Any, function: Any) -> list[Any]:
     """Return the calls of this coroutine function in which a task is waiting."""
-    calls = [one for one in _suspended_in(task) if getattr(one, "cr_code", None) is function.__code__]
+    calls = [one for one in suspended_in(task) if getattr(one, "cr_code", None) is function.__code__]
     return [call for call in calls if call.cr_await is not None]
 
 
-def _suspended_in(task: asyncio.Task[Any]) -> list[Any]:
+def suspended_in(task: asyncio.Task[Any]) -> list[Any]:
     """Return the coroutines, generators and iterators that a waiting task consists of."""
     found: list[Any] = [task.get_coro()]
     for suspended in found:

@@ -1,21 +1,26 @@
 """Limits how long a function may keep making nested calls after a timeout, so that its worker becomes free again.
 
 The limits are times, and need no notice from the caller. They end when the function returns, because calls in the
-background hold no worker.
+background hold no worker. They end the function's wait, and never a call that other messages share.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
+from contextvars import ContextVar
 from math import inf
 
 from msgspec import Struct
 
+from palm.errors import JobCancelled, with_definite
 from palm.messaging.calls.caller import DEADLINE_FACTOR
-from palm.messaging.origin import Stop
+from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.queues.overdue import grace_period_ns
+from palm.server.awaited_tasks import TaskRef, none_on_error, task_in_thread
+from palm.server.shared_calls import is_on_functions_thread, waiters_of_task
 
 log = logging.getLogger("palm.server")
 
@@ -23,13 +28,17 @@ TELL_ALL_NS = 10_000_000_000
 """After its caller's timeout, how long a function's shared and background calls are not asked to stop."""
 
 FINISH_NS = 30_000_000_000
-"""After its caller's timeout, how long a function may take to finish its nested calls."""
+"""After its caller's timeout, or after a generator's reader has left, how long a function may make nested calls."""
 
 CLEANUP_CALLS_NS = 10_000_000_000
 """How long it may then make calls to clean up."""
 
 BEFORE_HANG_NS, CLEANUP_BEFORE_HANG_NS = 2_000_000_000, 500_000_000
 """After a plain function's own timeout, how long before its grace period ends its calls and its clean-up calls do."""
+
+
+ORIGIN: ContextVar[Origin | None] = ContextVar("palm.origin", default=None)
+"""The origin of the latest nested call in this context."""
 
 
 class CallLimit(Struct):
@@ -42,23 +51,96 @@ class CallLimit(Struct):
     is_later: bool
     """Whether the call began after the message was cancelled."""
     is_stream: bool
+    is_streaming_generator: bool
+    """Whether the function is a generator whose caller reads it as a stream."""
+    task: TaskRef | None
+    """The asyncio task that makes the call, or None in a thread."""
+    is_cancelled: bool = False
 
-    def __call__(self) -> Stop | None:
+    def allows_start(self, origin: Origin) -> bool:
+        """Whether the function still has time for this call, or other messages may need it."""
+        if self._is_exempt():
+            return True
+        calls, is_late = self.work.calls_of(self.index), self.began_at >= self._finish_at()
+        if self.is_streaming_generator and is_late and calls.gave_up_at is None and self._is_cleaning_up():
+            calls.gave_up_at = self.began_at
+        if self.began_at < self._ends_at():
+            return True
+        waiters = waiters_of_task(self.task, self.work)
+        if waiters is not None and (waiters.is_shielded or waiters.has_other_messages):
+            self.work.loop.call_soon(self._end_wait, origin)
+            return True
+        self._interrupt()
+        return False
+
+    def __call__(self, origin: Origin) -> Stop | None:
         work, now = self.work, self.work.now()
-        if self.options.cancellable is False or not work.is_running(self.index):
-            return None
-        timeout_at, hung_at = self._callers_timeout_at(), self._hung_at()
-        calls = work.calls_of(self.index)
-        if calls.gave_up_at is not None and self.began_at >= calls.gave_up_at:
-            ends_at = max(calls.gave_up_at, timeout_at + FINISH_NS) + CLEANUP_CALLS_NS
-            return Stop.CANCEL if now >= min(ends_at, hung_at - CLEANUP_BEFORE_HANG_NS) else None
-        if now >= min(timeout_at + FINISH_NS, hung_at - BEFORE_HANG_NS):
-            if calls.gave_up_at is None:
-                calls.gave_up_at = now
-                self._log_interruption(is_own_timeout=now < timeout_at + FINISH_NS)
+        if self.is_cancelled:
             return Stop.CANCEL
-        was_in_progress = self.began_at < timeout_at and not self.is_later
-        return Stop.REQUEST if was_in_progress and now >= timeout_at + TELL_ALL_NS else None
+        if self._is_exempt():
+            return None
+        if now < self._ends_at():
+            return Stop.REQUEST if self._is_due_for_request(now) else None
+        if work.loop is not None:
+            # The waiters can be inspected only while all of them are suspended.
+            work.loop.call_soon_threadsafe(self._end_wait, origin)
+            return None
+        if is_on_functions_thread() or now >= self._hung_at() - BEFORE_HANG_NS:
+            self._interrupt()
+            return Stop.CANCEL
+        return None  # other messages may be waiting for this thread
+
+    def _is_exempt(self) -> bool:
+        return self.options.cancellable is False or not self.work.is_running(self.index)
+
+    def _ends_at(self) -> float:
+        """Return when the function must stop waiting for this call."""
+        gave_up_at, finish_at = self.work.calls_of(self.index).gave_up_at, self._finish_at()
+        if gave_up_at is not None and self.began_at >= gave_up_at:
+            return min(max(gave_up_at, finish_at) + CLEANUP_CALLS_NS, self._hung_at() - CLEANUP_BEFORE_HANG_NS)
+        if self.is_streaming_generator and self.began_at < finish_at:
+            finish_at = inf  # its call in progress may finish
+        return min(finish_at, self._hung_at() - BEFORE_HANG_NS)
+
+    def _finish_at(self) -> float:
+        """Return when the function's time for nested calls is up."""
+        if not self.is_streaming_generator:
+            return self._callers_timeout_at() + FINISH_NS
+        calls = self.work.calls_of(self.index)
+        if calls.reader_left_at is None and self.work.is_cancelled():
+            calls.reader_left_at = self.work.now()
+        return inf if calls.reader_left_at is None else calls.reader_left_at + FINISH_NS
+
+    def _is_cleaning_up(self) -> bool:
+        """Whether a generator is being closed or is handling an exception."""
+        work = self.work
+        is_closed = work.idle_timer is not None and work.idle_timer.cancelled()
+        return is_closed or work.is_idle_cancelled or sys.exception() is not None
+
+    def _is_due_for_request(self, now: int) -> bool:
+        timeout_at = self._callers_timeout_at()
+        if self.is_later or self.began_at >= timeout_at or now < timeout_at + TELL_ALL_NS:
+            return False
+        waiters = waiters_of_task(self.task, self.work)
+        return waiters is None or not waiters.has_other_messages
+
+    @none_on_error()
+    def _end_wait(self, origin: Origin) -> None:
+        """Cancel a coroutine's call if only its function needs it, and otherwise end only the function's wait."""
+        if self._is_exempt() or self.is_cancelled:
+            return
+        task = self.task or task_in_thread(self.work.loop, lambda context: context.get(ORIGIN) is origin)
+        if (waiters := waiters_of_task(task, self.work)) is None:
+            return
+        if not waiters.is_shared():
+            self.is_cancelled = True
+            self._interrupt()
+            if origin.wake is not None:
+                origin.wake()
+            return
+        error = with_definite(JobCancelled("the current message has timed out, but its shared call continues"), False)
+        if waiters.end_functions_wait(error):
+            self._interrupt()
 
     def _callers_timeout_at(self) -> float:
         if self.is_stream:
@@ -75,12 +157,25 @@ class CallLimit(Struct):
         hung_at = self.work.first_called_at + timeout_ns + grace_period_ns(timeout_ns)
         return hung_at if self.began_at < hung_at else inf  # interrupting a later call would not save the worker
 
-    def _log_interruption(self, *, is_own_timeout: bool) -> None:
+    def _interrupt(self) -> None:
+        """Record that the function gets `JobCancelled`, and log that once."""
+        calls, now = self.work.calls_of(self.index), self.work.now()
+        if calls.gave_up_at is None:
+            calls.gave_up_at = now
+        if calls.is_interruption_logged:
+            return
+        calls.is_interruption_logged = True
+        if now < self._finish_at():
+            reason = "it exceeded its timeout"
+        elif self.is_streaming_generator:
+            reason = f"its reader left over {FINISH_NS / 1e9:g} s ago"
+        else:
+            reason = f"its caller timed out {FINISH_NS / 1e9:g} s ago"
         log.error(
             "%s was interrupted in a nested call and may not finish, because %s: to let it finish, "
             "enqueue it as a task or set cancellable=False",
             self.work.batch.header.target,
-            "it exceeded its timeout" if is_own_timeout else f"its caller timed out {FINISH_NS / 1e9:g} s ago",
+            reason,
         )
 
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
-from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -21,15 +19,11 @@ from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
 from palm.server.awaited_tasks import TaskRef, current_task, is_running, none_on_error, task_in_thread, tasks_up_to
+from palm.server.call_limits import ORIGIN
+from palm.server.shared_calls import is_on_functions_thread
 from palm.server.task_groups import groups_of, let_groups_finish
 
 log = logging.getLogger("palm.server")
-
-ORIGIN: ContextVar[Origin | None] = ContextVar("palm.origin", default=None)
-"""The origin of the latest nested call in this context."""
-
-_CALLING_MODULES = ("palm.runtime.user_code.runner", "palm.runtime.user_code.queues.", "palm.server.answers")
-"""The modules that call functions, or make the calls of functions in other languages."""
 
 
 class BlockingWait(Struct):
@@ -60,7 +54,7 @@ class BlockingWait(Struct):
                 warn_of_interruption(self.work)
             self.has_timed_out = self.work.is_in_final_grace = True
             return Stop.CANCEL
-        return Stop.REQUEST if not self.is_later and _is_on_functions_thread() else None
+        return Stop.REQUEST if not self.is_later and is_on_functions_thread() else None
 
     def must_finish(self) -> bool:
         """The `Origin.must_finish` of a later call."""
@@ -123,11 +117,3 @@ def waiters_of(origin: Origin | None, task: TaskRef | None, function: asyncio.Ta
     """Return the tasks through which a function waits for its call, if it does. `task` is None in a thread."""
     task = task or task_in_thread(function.get_loop(), lambda context: context.get(ORIGIN) is origin)
     return None if task is None else tasks_up_to(function, task)
-
-
-def _is_on_functions_thread() -> bool:
-    """Whether the function itself is making this call, rather than a thread that it has started."""
-    frame: Any = sys._getframe()
-    while frame is not None and not frame.f_globals.get("__name__", "").startswith(_CALLING_MODULES):
-        frame = frame.f_back
-    return frame is not None

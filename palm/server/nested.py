@@ -7,6 +7,7 @@ priority and remaining deadline of the message being processed, and is told if t
 from __future__ import annotations
 
 import asyncio
+import inspect
 from functools import partial
 from typing import Any, Callable, Mapping, TypedDict
 
@@ -19,15 +20,15 @@ from palm.errors import BadRequest, DeadlineExpired, JobCancelled, with_definite
 from palm.messaging.calls.caller import CALL_TIMEOUT_S
 from palm.messaging.core import ClientCore
 from palm.messaging.middleware import Headers
-from palm.messaging.origin import Origin, Stop
+from palm.messaging.origin import Origin
 from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
+from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.runtime.user_code.scope import complete
 from palm.server.awaited_tasks import current_task, is_handling_cancellation
-from palm.server.call_limits import CallLimit
+from palm.server.call_limits import ORIGIN, CallLimit
 from palm.server.cancellation import (
-    ORIGIN,
     BlockingWait,
     StreamWait,
     options_for,
@@ -195,9 +196,16 @@ def _prepare_call(
     function_options = options_for(server, work)
     cancellable = function_options.cancellable
     is_later = invocation.is_cancelled(work.index) or invocation.is_requested(work.index)
-    origin.limit = CallLimit(work, work.index, function_options, work.now(), is_later, on_interrupt is not None)
-    if origin.limit() is Stop.CANCEL:
-        text = f"{parse_route(route)[0]} was not called: the current message has timed out"
+    task = None
+    if work.awaits and (loop := asyncio._get_running_loop()) is not None:
+        task, work.loop = current_task(), work.loop or loop
+    is_stream, is_generator = on_interrupt is not None, batch.header.early and _is_generator(server, work)
+    origin.limit = limit = CallLimit(
+        work, work.index, function_options, work.now(), is_later, is_stream, is_generator, task
+    )
+    if not limit.allows_start(origin):
+        reason = "the reader of this stream has left" if is_generator else "the current message has timed out"
+        text = f"{parse_route(route)[0]} was not called: {reason}"
         raise with_definite(JobCancelled(text), True)
     if is_later:
         if not (work.awaits or work.is_in_final_grace or cancellable):
@@ -212,6 +220,13 @@ def _prepare_call(
     if work.awaits and cancellable is None:
         return work.begin_wait(partial(request_if_awaited, work, origin, None))
     return None
+
+
+def _is_generator(server: object, work: Work) -> bool:
+    if work.awaits:
+        return work.busy_checks is not None
+    method: Any = getattr(server, method_name_for(work.batch.header), None)
+    return inspect.isgeneratorfunction(inspect.unwrap(method))
 
 
 def _begin_call(server: object, route: RouteText) -> Callable[[BaseException | None], None]:

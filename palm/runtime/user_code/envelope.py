@@ -84,6 +84,8 @@ class Work(Struct):
     event_index: int = 0
     waits: dict[Wait, None] | None = None
     """For a coroutine, the nested calls that are in progress and have not been told of a cancellation."""
+    loop: Any = None
+    """A coroutine's event loop, once it has made a nested call or has been cancelled."""
     is_generating: bool = False
     """Whether the function is an asynchronous generator that may yield more, and is not yet due to be cancelled."""
     idle_timer: Any = None
@@ -170,6 +172,7 @@ class Work(Struct):
         Each call is told once, and the answer is True at most once.
         """
         assert self.invocation is not None, "a running coroutine has one"
+        self.loop = task.get_loop()
         is_cancelled = self.invocation.is_cancelled(self.index)
         if not (is_cancelled or self.invocation.is_requested(self.index)):
             return False

@@ -14,7 +14,10 @@ class NestedCalls:
 
     def __init__(self) -> None:
         self.gave_up_at: int | None = None
-        """The time (ns) at which a call first raised because of a timeout. Later calls are clean-up."""
+        """The time (ns) at which a call first raised because its time was up. Later calls are clean-up."""
+        self.is_interruption_logged = False
+        self.reader_left_at: int | None = None
+        """The time (ns) at which a generator's call first noticed that the reader of its stream had left."""
         self._pending: dict[object, Route] = {}
         self._ran: set[Stage] = set()
         self._has_deeper_run = False
