@@ -1,4 +1,38 @@
-"""`palm restart`: a rolling restart of a server's instances, on every machine."""
+"""`palm restart`: a rolling restart of a server's instances, on every machine.
+
+### palm restart
+
+Each new worker gets the command line and environment of the original `palm run`, and both workers use the `--db`
+directory. A `palm run` without `--workers` starts its replacement as a child process, drains, and becomes the child's
+supervisor. Its process id does not change. A port is fixed if it is given with `--port` or in `--advertise`. To change
+a server's name or kind, start the new server and stop the old one.
+
+**Symlinks.** A server also follows a symlink if it was started from a shell after `cd /srv/shop/current`. That does not
+work with systemd, because `WorkingDirectory=` resolves the link only once. If you start
+`/srv/shop/current/.venv/bin/palm`, new workers also use the new release's virtual environment.
+
+**Code in a Kubernetes ConfigMap.** After an update, run `kubectl rollout restart`, or wait for the kubelet to update
+the files and run `palm restart`. Kubernetes deletes the old files, so until the restart, an instance gets the new code
+when it first imports a module or starts a child process.
+
+**Draining the last instance.** If the replacement of a server's last supervised instance fails to start, the instance
+drains anyway, unless it holds the only copy of a store that is in memory and not empty. SIGTERM stops it even then.
+
+**Recycling.** `--max-memory` is checked once a second. It takes the units `K`, `M`, `G` and `T`, as powers of 1,024; a
+plain number means MiB. A worker that is above it from the start is replaced once a minute. Workers are replaced in the
+order in which they reached a limit. If a replacement fails to start, PALM tries again after 5 seconds, and doubles the
+delay up to 5 minutes.
+
+`--drain` applies to a recycled worker only once it gets SIGTERM or one of its functions hangs. The next replacement
+waits at most 5 seconds for it to exit, and a worker is not recycled while four of its predecessors are still running.
+
+**Reloading.** `--reload` reacts to `.py`, `.js`, `.mjs`, `.cjs` and `.jar` files, and to a new target of a symlink in
+the server's path. It watches the current directory, or the server's directory if the file is elsewhere, and ignores
+hidden directories, `site-packages` and `node_modules`.
+
+**Workers that die.** If workers keep dying within 10 seconds of their start, the delay before the next one doubles, up
+to 30 seconds.
+"""
 
 from __future__ import annotations
 

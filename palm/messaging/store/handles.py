@@ -51,7 +51,12 @@ class Store(_StoreBase):
     each takes effect at one instant between its call and its return, even during a failover.
 
     Any operation can raise `StoreUnavailable` or `WaitTimeout` if the store does not answer in time. A write that times
-    out may still take effect.
+    out may still take effect. A write that exceeds a limit, including that of 1 GiB for the whole store, raises
+    `StoreRefused`.
+
+    Replacing a value also replaces its `ttl`, but `append` and `increment` keep it, so a counter expires `ttl` seconds
+    after its first increment. The leader measures expiry from the wall clock at its election. Expiry times survive a
+    failover, and also a restart if you use `--db`.
 
     Example:
         store = client.store("guests")
@@ -219,7 +224,8 @@ class Store(_StoreBase):
         """Watch keys for changes. Each change is reported once, in order.
 
         The iterator raises `WatchGap` if it has fallen too far behind. In that case, list the keys again and start a
-        new watch.
+        new watch. Each replica keeps the last 65,536 changes, up to 64 MiB. Until that history is full, an instance
+        grows by about 1 KiB for each write, even if its store stays empty. This is not a leak.
 
         Args:
             prefix: Watch only the keys that start with this.

@@ -204,26 +204,33 @@ def function(
     seen it may have a partial result, so its caller gets `JobCancelled`. With `cancellable=True`, queued nested calls
     are dropped, and the waiting function gets `JobCancelled`, or `CancelledError` in a coroutine.
 
-    **When a nested call sees it.** PALM tells a nested call at once only if it can be sure that no other message needs
-    the result. For example, the calls in `await gather(self.acall(...), self.acall(...))` belong to this message alone,
-    but a task in `self.rates` may be shared. Calls that start after the cancellation never see it.
+    **Time limits for nested calls.** Suppose that a call has a timeout of 60 s. Its function then has until second 90
+    to finish its nested calls, even if the call was cancelled earlier. After that, its wait or its next call raises
+    `JobCancelled`, an error is logged, and clean-up calls get ten more seconds. A batch counts from its latest timeout.
+    A `deadline` leaves no extra time: once it has passed, every nested call raises `DeadlineExpired`.
+
+    A generator whose reader has left is closed at its next `yield`. If it makes nested calls instead, it has 30 s. The
+    call in progress may then finish, the next one raises, and clean-up calls get ten seconds. An asynchronous generator
+    is also cancelled after five seconds in total in which it has not waited for a call of its own.
+
+    The limits of 30 s end when the function returns. They do not apply to jobs, tasks or store operations, or with
+    `cancellable=False`.
+
+    **Shared calls.** The limit ends a function's wait, but not a call that other messages share. To share one, keep its
+    task and wait with `await asyncio.shield(self.loading)`. A call in a thread that a `def` function has started may be
+    shared too, so it finishes, and only the next one raises.
+
+    A nested call sees `self.message.cancelled` at once if it is clearly the function's own, and otherwise ten seconds
+    after the caller's timeout, unless another message is waiting for it then. Calls that start later never see it.
 
     | How the function waits for the call | When the call sees the cancellation |
     | --- | --- |
     | directly, or in `await gather(...)`, `wait_for`, `to_thread` or a `TaskGroup` | at once |
-    | in a task in a local variable only, awaited directly or with `gather` or `wait_for` | at once |
-    | in `wait_for(gather(...))`, or a `gather` that was assigned to a variable | 10 s after the caller's timeout |
-    | in `wait`, `as_completed`, `shield`, a shared task or another thread | 10 s after the caller's timeout |
-
-    **Time limits for nested calls.** Suppose that a call has a timeout of 60 s. Its function then has until second 90
-    to finish its nested calls, even if the call was cancelled earlier. After that, its wait or its next call raises
-    `JobCancelled`, an error is logged, and clean-up calls get ten more seconds. A batch counts from its latest timeout.
-    The limits of 10 and 30 s end when the function returns, and do not apply to jobs, streams, tasks or store
-    operations. A `deadline` leaves no extra time: once it has passed, every nested call raises `DeadlineExpired`.
+    | in one of those ways, for a task that only its local variables hold | at once |
+    | in any other way, such as `shield`, `wait` or `wait_for(gather(...))` | 10 s after the timeout |
 
     Before a `TaskGroup` gets `JobCancelled`, its other tasks have 30 s to finish, or 60 s while a nested call is in
-    progress. An asynchronous generator whose caller has left is cancelled once it has been idle for five seconds in
-    total, or at once if it is `cancellable`. It is not idle while it waits for a call as in the table's first two rows.
+    progress. A `cancellable` asynchronous generator is cancelled as soon as its reader leaves.
 
     **Child processes.** One child starts with the instance, and more start when there is work. Each runs `__init__` and
     `on_start`. The first may take any time to start. A later one is replaced after three times the slowest startup so
