@@ -20,6 +20,7 @@ from palm.named_jobs.job_journal import JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.merge import Merge
+from palm.named_jobs.partition_states import reported_ends, states_after
 from palm.named_jobs.progress import CaughtUp, Inputs
 from palm.named_jobs.queues import InputQueue, UnsavedInputs
 from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfinished, unpack
@@ -252,7 +253,8 @@ class Reader:
             partitions = self._source.partitions(now)
         else:
             known = self._source_status.partitions
-            partitions = known | _states_of_partitions(batch, known, now)
+            active = {record.partition for record in batch.records.values()}
+            partitions = known | states_after(reported_ends(batch), active, known, now)
         self._source_status.partitions = partitions
         can_stall = bool(partitions) and (self._read_timer.polls or isinstance(self._source, Merge))
         self._source_status.partitions_expire_at = now.since + STALL_S if can_stall else inf
@@ -286,19 +288,3 @@ class Reader:
             if position is not None:
                 self._source.ack(position)
             self._open_messages.acked = sequence
-
-
-def _states_of_partitions(
-    batch: RecordBatch, known: dict[Any, CaughtUp | None], now: CaughtUp
-) -> dict[Any, CaughtUp | None]:
-    """Return the new entries of `SourceStatus.partitions` for the partitions that a batch mentions."""
-    active = {record.partition for record in batch.records.values() if record.partition is not None}
-    states: dict[Any, CaughtUp | None] = {}
-    for partition, is_at_end in (dict.fromkeys(active, True) | dict(batch.partitions)).items():
-        if not is_at_end:
-            states[partition] = None
-        elif partition in active:
-            states[partition] = now
-        else:
-            states[partition] = known.get(partition) or now
-    return states

@@ -12,7 +12,7 @@ import pytest
 
 from palm import Files, Merge, RecordBatch, RegisteredServer, Table, TimedServer
 from palm.errors import BadRequest, JobChanged, UnreadableRecord
-from palm.named_jobs import merge, queues
+from palm.named_jobs import merge_partitions, queues
 from palm.testing import simulate
 from tests.named_jobs.streams.test_timers import Schedule, results
 
@@ -162,8 +162,8 @@ def test_unread_source_holds_the_watermark_and_is_named_but_a_finished_one_does_
     ids=["beside a live source", "beside a list", "with idle"],
 )
 def test_endless_quiet_generator_holds_a_stage_for_a_limited_time(monkeypatch, caplog, idle_s, is_live, released_s):
-    monkeypatch.setattr(merge, "MAX_STALL_BESIDE_LIVE_S", 19.9)
-    monkeypatch.setattr(merge, "MAX_STALL_S", 40)
+    monkeypatch.setattr(merge_partitions, "MAX_STALL_BESIDE_LIVE_S", 19.9)
+    monkeypatch.setattr(merge_partitions, "MAX_STALL_S", 40)
     live = Schedule([(second, second) for second in range(35)], end_s=45)
 
     def quiet():
