@@ -11,103 +11,110 @@ from functools import partial
 from typing import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stored_records import Entry, FailedTimer, Position, RecordKind
 from palm.named_jobs.streams import tables
-from palm.named_jobs.streams.steps import Entry, Position
+from palm.named_jobs.streams.agenda import Agenda, decode_entry, position_of
+from palm.named_jobs.streams.steps import Page
 from palm.named_jobs.streams.tables import StateTable, Write
 from palm.ports.journal import Transaction
+from palm.wire.streams import NO_TIMER, KeyState
 
-FAILED_TIMERS_STAGE = -2000
-_TIMERS, _EVENTS = 0, 1
-"""The `window_end` of the two kinds of row. That of an event has the key, a zero byte and its order as its key."""
+TIMER_ROWS, EVENT_ROWS = 0, 1
+"""The `window_end` of the two kinds of row. See `RecordKind.FAILED_TIMERS`."""
 
 HELD_PER_NEW_EVENT = 100
 """Each try moves all of a key's held events twice. A key with many of them therefore waits for several new ones."""
 
-
-class FailedTimer(msgspec.Struct):
-    """A timer that has failed, and has not succeeded since."""
-
-    id: str
-    due_us: int
-    released_until: Position
-    """How far the watermark had released the agenda at the failure. An event from here on is *new*."""
-    held_count: int = 0
-    new_count: int = 0
-    is_resumed: bool = False
-    """Whether it is in the agenda again. This record then only preserves its id."""
-
-    @property
-    def deserves_try(self) -> bool:
-        return self.new_count > 0 and self.new_count * HELD_PER_NEW_EVENT >= self.held_count
-
+Timers = dict[bytes, FailedTimer]
+"""Failed timers by key."""
 
 _decode_timer = msgspec.msgpack.Decoder(FailedTimer).decode
-_decode_entry = msgspec.msgpack.Decoder(Entry).decode
 
 
 class FailedTimers:
-    """The failed timers of the timed stage at `index`, by key. A stage that has had none pays nothing for them."""
+    """The failed timers of the timed stage at `index`. A stage that has had none pays nothing for them.
 
-    def __init__(self, job: SenderContext, index: int, agenda: StateTable) -> None:
+    For each page, call `load` and `hold_events` before it runs, and `update` and `save` after it.
+    """
+
+    def __init__(self, job: SenderContext, index: int, agenda: Agenda) -> None:
         self._job = job
         self._index = index
         self._agenda = agenda
-        self._table = StateTable(job.id, FAILED_TIMERS_STAGE - index)
+        self._table = StateTable(job.id, RecordKind.FAILED_TIMERS - index)
         self._may_exist = bool(job.read(partial(self._table.page, limit=1)))
 
-    def load(self, keys: Iterable[bytes]) -> dict[bytes, FailedTimer]:
-        """Return the failed timers of those keys that have one. Earlier pages must have been committed."""
+    def load(self, keys: Iterable[bytes]) -> Timers:
+        """Return the committed failed timers of those keys that have one."""
         if not self._may_exist:
             return {}
-        stored = self._job.read(partial(self._table.load, state_keys=[(_TIMERS, key) for key in keys]))
+        stored = self._job.read(partial(self._table.load, state_keys=[(TIMER_ROWS, key) for key in keys]))
         return {key: _decode_timer(value) for (_, key), value in stored.items() if value}
 
-    def save(self, timers: dict[bytes, FailedTimer | None]) -> Write:
-        """Return a write that stores these timers, and forgets those that are None."""
-        self._may_exist = True
-        rows = [(_TIMERS, key, None if timer is None else pack(timer)) for key, timer in timers.items()]
-        return partial(self._table.save, rows=rows)
+    def hold_events(self, timers: Timers, steps: list[Entry], page: Page) -> list[Entry]:
+        """Move the events that are behind a failed timer to `page.held`, and return the steps that may run."""
+        if not timers:
+            return steps
+        blocked_keys = set()
+        for key, timer in timers.items():
+            if timer.is_resumed:
+                page.resumed_timers[key, timer.due_us] = timer.id
+            else:
+                blocked_keys.add(key)
+        runnable = []
+        for step in steps:
+            if step.id and step.key in blocked_keys:
+                page.held.append(step)
+            else:
+                runnable.append(step)
+        return runnable
 
-    def hold(self, events: list[Entry], timers: dict[bytes, FailedTimer]) -> Write:
-        """Count events in the timers of their keys, and return a write that stores them."""
-        rows = []
-        for event in events:
+    def update(self, timers: Timers, page: Page, released_until: Position) -> list[bytes]:
+        """Add a page's failures and held events to `timers`. Returns the keys that have enough new events to resume."""
+        for key, failed in page.failed_timers.items():
+            held_count = timers[key].held_count if key in timers else 0
+            timers[key] = FailedTimer(failed.id, failed.time_us, released_until, held_count)
+        for event in page.held:
             timer = timers[event.key]
             timer.held_count += 1
-            if (event.time_us, event.order) >= timer.released_until:
+            # An event that was released before the failure does not count, or a try would cause the next one.
+            if position_of(event) >= timer.released_until:
                 timer.new_count += 1
-            if event.index is not None:  # its message ends with this batch, so its results will have none
-                event = msgspec.structs.replace(event, record=event.source_record, sequence=None, index=None)
-            rows.append((_EVENTS, event.key + b"\0" + event.order, pack(event)))
-        return partial(self._table.save, rows=rows)
+        return [key for key, timer in timers.items() if _deserves_try(timer)]
 
-    def resume(self, timers: dict[bytes, FailedTimer]) -> Write:
-        """Return a write that moves the events of these keys to the agenda, and no longer reports the failures."""
-        held_counts = {key: timer.held_count for key, timer in timers.items()}
-        ids = [escape_for_storage(timer.id) for timer in timers.values()]
-        for timer in timers.values():
-            timer.is_resumed = True
-            timer.held_count = timer.new_count = 0
+    def save(self, timers: Timers, held: list[Entry], resumed: list[bytes], succeeded: set[bytes]) -> list[Write]:
+        """Store timers and newly held events. Move the events of the `resumed` keys to the agenda, and stop reporting
+        their failures. Forget the timers of the keys that have `succeeded`.
 
-        def write(tx: Transaction) -> None:
-            for key, count in held_counts.items():
-                self._move_to_agenda(tx, key, count)
-            self._delete_failures(tx, ids)
+        Call this after `Agenda.save`, whose writes delete the rows that a page has taken.
+        """
+        if not timers:
+            return []
+        self._may_exist = True
+        held_counts = {key: timers[key].held_count for key in resumed}
+        for key in resumed:
+            timers[key] = replace(timers[key], is_resumed=True, held_count=0, new_count=0)
+        timer_rows = [(TIMER_ROWS, key, None if key in succeeded else pack(timer)) for key, timer in timers.items()]
+        return [
+            partial(self._table.save, rows=[*timer_rows, *map(_row_of_event, held)]),
+            partial(self._move_to_agenda, held_counts),
+            self._agenda.count_inserted(sum(held_counts.values())),
+            partial(self._delete_failures, [escape_for_storage(timers[key].id) for key in resumed]),
+        ]
 
-        return write
+    def _move_to_agenda(self, held_counts: dict[bytes, int], tx: Transaction) -> None:
+        for key, count in held_counts.items():
+            for start in range(0, count, tables.ROWS_PER_STATEMENT):
+                limit = min(count - start, tables.ROWS_PER_STATEMENT)
+                rows = self._table.page(tx, limit, after=(EVENT_ROWS, key + b"\0"), until=EVENT_ROWS)
+                self._agenda.insert(tx, [decode_entry(value) for _, _, value in rows])
+                self._table.save(tx, [(EVENT_ROWS, row_key, None) for _, row_key, _ in rows])
 
-    def _move_to_agenda(self, tx: Transaction, key: bytes, count: int) -> None:
-        for start in range(0, count, tables.ROWS_PER_STATEMENT):
-            limit = min(count - start, tables.ROWS_PER_STATEMENT)
-            rows = self._table.page(tx, limit, after=(_EVENTS, key + b"\0"), until=_EVENTS)
-            events = [_decode_entry(value) for _, _, value in rows]
-            self._agenda.save(tx, [(event.time_us, event.order, pack(event)) for event in events])
-            self._table.save(tx, [(_EVENTS, row_key, None) for _, row_key, _ in rows])
-
-    def _delete_failures(self, tx: Transaction, ids: list[str]) -> None:
+    def _delete_failures(self, ids: list[str], tx: Transaction) -> None:
         # The ids have no index, so each statement scans the failures.
         for start in range(0, len(ids), tables.ROWS_PER_STATEMENT):
             group = ids[start : start + tables.ROWS_PER_STATEMENT]
@@ -116,3 +123,23 @@ class FailedTimers:
                 f"AND id IN ({', '.join('?' * len(group))})",
                 [self._job.id, self._index, *group],
             )
+
+
+def with_timer(key: KeyState, due_us: int) -> KeyState:
+    """Return a key whose timer is due at `due_us`, unless it has no state or already has a timer.
+
+    A failed timer leaves its key without one, but release 0.7.0 may have applied events to the key since.
+    """
+    if key.state is None or key.due_us != NO_TIMER:
+        return key
+    return replace(key, due_us=due_us)
+
+
+def _deserves_try(timer: FailedTimer) -> bool:
+    return timer.new_count > 0 and timer.new_count * HELD_PER_NEW_EVENT >= timer.held_count
+
+
+def _row_of_event(event: Entry) -> tuple[int, bytes, bytes]:
+    if event.index is not None:  # its message ends with this batch, so its results will have none
+        event = replace(event, record=event.source_record, sequence=None, index=None)
+    return EVENT_ROWS, event.key + b"\0" + event.order, pack(event)

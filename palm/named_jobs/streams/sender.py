@@ -35,7 +35,7 @@ from palm.named_jobs.streams.late_events import LateEventLog
 from palm.named_jobs.streams.set_aside import SetAside, resume, save_set_aside, set_aside_in, take_queued_steps
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WatermarkedStage, WindowedStage
 from palm.named_jobs.streams.tables import write_of
-from palm.named_jobs.streams.timed import TimedStage
+from palm.named_jobs.streams.timed import ClockStage, TimedStage, timed_stage
 from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
@@ -147,9 +147,10 @@ class StreamSender:
                 self._emit_closed_windows()
             if not (self._waiting or self._is_finished):
                 self._close_idle_windows()
-            for timed in () if self._is_finished else self._timed.values():
-                timed.follow_clock(self._has_backlog())
-                self._release(timed)
+            if not self._is_finished:
+                for timed in self._timed.values():
+                    timed.follow_clock(self._has_backlog())
+                    self._release(timed)
         for stage in self._watermarked:
             stage.close_all(is_finished=True)
             self._emit_closed_windows()
@@ -192,7 +193,7 @@ class StreamSender:
             others = (index for index, one in enumerate(self._waiting.sequences) if (one in retrying) != is_retry)
             count = min(count, next(others, count))
         for stage in self._timed.values():
-            if stage.uses_stored_times and not is_retry:
+            if isinstance(stage, ClockStage) and stage.uses_stored_times and not is_retry:
                 stage.catch_up(sequences := self._waiting.sequences[:count])
                 self._release(stage)
                 count = stage.batch_length(sequences, MAX_BATCH)
@@ -425,8 +426,8 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind], descriptions: dict[int
         if description.timers is not None and job.is_incremental:
             raise stage_refusal(route[index], "TimedServer")
         if description.timers is not None:
-            stages.append(timed := TimedStage(job, index, description, reads_source=reads_source))
-            reads_source &= not timed.has_time
+            stages.append(timed_stage(job, index, description, reads_source=reads_source))
+            reads_source &= isinstance(stages[-1], ClockStage)  # its results stay with their messages
         elif description.window is not None:
             stages.append(WindowedStage(job, index, description, reads_source=reads_source))
             reads_source = False

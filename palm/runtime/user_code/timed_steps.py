@@ -1,4 +1,8 @@
-"""Runs the steps of an "advance" request on a `TimedServer`: each key's events and timers, in the order of time."""
+"""Runs the steps of an "advance" request on a `TimedServer`: each key's events and timers, in the order of time.
+
+For each entry of the request, the key's timers fire up to the entry's time, then its event runs if it has one, and then
+the timer that this event has made due. The request may end after any step. See docs/internals/timers.md.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from typing import Any, NamedTuple
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.streams import NO_TIMER, KeyState, Output, Reply, Request, timer_id
+from palm.wire.streams import NO_TIMER, Output, Reply, Request, timer_id
 
 MAX_ENDING_TIMERS = 1000
 """How often a key's timer may fire after the source's last event. A periodic timer would never let the job finish."""
@@ -34,59 +38,88 @@ Step = tuple[Callable[[], Any], Callable[[Any], int]]
 """A function that calls the user's method, and one that stores what that has returned and returns the bytes added."""
 
 
+class _EarlyTimer(NamedTuple):
+    """Returned instead of calling `on_due`, if `due` now gives a later time than the one that was stored."""
+
+    due_us: int
+
+
 class Steps:
-    """The steps of one request. A step changes its key only once the user's code and the encoders have succeeded."""
+    """The steps of one request. A step changes its key only once the user's code and the encoders have succeeded.
+
+    Each step has two halves, so that the caller can await the result of an async function between them.
+    """
 
     def __init__(self, functions: StepFunctions, request: Request, reply: Reply, work: Work, max_bytes: int) -> None:
         assert request.advance is not None, "the operation is advance"
-        self._functions, self._request, self._reply, self._work = functions, request, reply, work
-        self._advance, self._max_bytes = request.advance, max_bytes
+        self._functions = functions
+        self._request = request
+        self._advance = request.advance
+        self._reply = reply
+        self._work = work
+        self._max_bytes = max_bytes
         self._index = 0
+        """The index of the current entry."""
         self._key = request.advance.keys[0]
-        reply.key_states, reply.is_event_applied = request.advance.keys, request.advance.is_event_applied
+        reply.key_states = request.advance.keys  # the steps change them in place
+        reply.is_event_applied = request.advance.is_event_applied
 
     def __iter__(self) -> Iterator[Step]:
         """Yield each step. The caller must run it before it asks for the next."""
-        request, reply, keys = self._request, self._reply, self._advance.keys
-        event_step, timer_step = (self._call_event, self._store_event), (self._call_timer, self._store_timer)
+        request = self._request
+        reply = self._reply
+        event_step = (self._call_event, self._store_event)
+        timer_step = (self._call_timer, self._store_timer)
         for index, time_us in enumerate(self._advance.times_us):
-            key = keys[request.slots[index]]
-            self._index, self._key = index, key
+            key = self._advance.keys[request.slots[index]]
+            self._index = index
+            self._key = key
             while key.due_us <= time_us:
                 yield timer_step
             if request.ids[index] and not reply.is_event_applied:
                 yield event_step
             while key.due_us <= time_us:
                 yield timer_step
-            reply.answered, reply.is_event_applied = index + 1, False
+            reply.answered = index + 1
+            reply.is_event_applied = False
 
     def _call_event(self) -> Any:
-        functions, state, index = self._functions, self._key.state, self._index
-        self._work.stream_request, self._work.event_index = self._request, index
+        index = self._index
+        self._work.stream_request = self._request  # these two give the function its `self.message`
+        self._work.event_index = index
         CLOCK.set((self._advance.times_us[index] / US_PER_S, False))
-        return functions.on_event(None if state is None else functions.decode_state(state), self._request.events[index])
+        encoded = self._key.state
+        state = None if encoded is None else self._functions.decode_state(encoded)
+        return self._functions.on_event(state, self._request.events[index])
 
     def _store_event(self, returned: Any) -> int:
-        state, results, size = self._functions.encode_event_output(returned, self._max_bytes)
-        key, now_us = self._key, self._advance.times_us[self._index]
+        key = self._key
+        state, results, size_bytes = self._functions.encode_event_output(returned, self._max_bytes)
         due_us = NO_TIMER if state is None else _due_us_of(self._functions.due(returned[0]))
-        size -= len(key.state or b"")
-        key.state, key.due_us, self._reply.is_event_applied = state, max(due_us, now_us), True
+        added_bytes = size_bytes - len(key.state or b"")
+        key.state = state
+        key.due_us = max(due_us, self._advance.times_us[self._index])  # time does not go back for a key
+        self._reply.is_event_applied = True
         if results != ():
             self._reply.outputs.append(Output(self._index, results))
-        return size
+        return added_bytes
 
     def _call_timer(self) -> Any:
-        """Returns the new due time instead, as a `KeyState`, if the timer is early because `due` has been changed."""
-        key, advance = self._key, self._advance
+        key = self._key
         assert key.state is not None, "only a key with a state has a timer"
         event_id = self._request.ids[self._index] if self._reply.is_event_applied else ""
-        self._work.stream_request = Request("advance", [timer_id(advance.timer_prefix, key, event_id)])
-        self._work.event_index, now, is_ending = 0, key.due_us / US_PER_S, key.due_us > advance.ending_after_us
+        # A timer has no message, so `self.message` comes from a request that has only its id.
+        self._work.stream_request = Request("advance", [timer_id(self._advance.timer_prefix, key, event_id)])
+        self._work.event_index = 0
+        now = key.due_us / US_PER_S
+        is_ending = key.due_us > self._advance.ending_after_us
         CLOCK.set((now, is_ending))
-        due = self._functions.due(state := self._functions.decode_state(key.state))
-        if (due_us := _due_us_of(due)) > key.due_us:
-            return KeyState(key.key, key.state, due_us, key.ending_count)
+
+        state = self._functions.decode_state(key.state)
+        due = self._functions.due(state)
+        due_us = _due_us_of(due)
+        if due_us > key.due_us:  # the code has changed, or the state comes from a `KeyedServer`
+            return _EarlyTimer(due_us)
         if is_ending and key.ending_count >= MAX_ENDING_TIMERS:
             raise _bad_timer(
                 f"has fired a key's timer {MAX_ENDING_TIMERS} times after the source's end: "
@@ -97,24 +130,29 @@ class Steps:
         return self._functions.on_due(state)
 
     def _store_timer(self, returned: Any) -> int:
-        key, reply = self._key, self._reply
-        if type(returned) is KeyState:
+        key = self._key
+        reply = self._reply
+        if type(returned) is _EarlyTimer:
             key.due_us = returned.due_us
             return 0
-        state, results, size = self._functions.encode_timer_output(returned, self._max_bytes)
+        state, results, size_bytes = self._functions.encode_timer_output(returned, self._max_bytes)
+        fired_us = key.due_us
         due_us = NO_TIMER if state is None else _due_us_of(self._functions.due(returned[0]))
-        if due_us <= key.due_us:
+        if due_us <= fired_us:
             raise _bad_timer(
-                f"has a timer that is still due after it has fired at {key.due_us / US_PER_S}: "
+                f"has a timer that is still due after it has fired at {fired_us / US_PER_S}: "
                 "`on_due` must return None, or a state for which `due` is later than self.now"
             )
         if results != ():
-            reply.outputs.append(Output(self._index, results, self._work.event_id, key.due_us, reply.is_event_applied))
-        size -= len(key.state or b"")
-        key.ending_count += key.due_us > self._advance.ending_after_us
-        reply.last_timer_us = max(reply.last_timer_us, key.due_us)
-        key.state, key.due_us = state, due_us
-        return size
+            output = Output(self._index, results, self._work.event_id, fired_us, is_immediate=reply.is_event_applied)
+            reply.outputs.append(output)
+        reply.last_timer_us = max(reply.last_timer_us, fired_us)
+        added_bytes = size_bytes - len(key.state or b"")
+        key.state = state
+        key.due_us = due_us
+        if fired_us > self._advance.ending_after_us:
+            key.ending_count += 1
+        return added_bytes
 
 
 def _due_us_of(due: Any) -> int:

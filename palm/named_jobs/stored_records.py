@@ -1,0 +1,241 @@
+"""Every kind of record in the table `palm_stream_states`, and the types of their values.
+
+A row is `(job, stage, window_end, key, value)`. If `stage` is an index in the job's route, the row is a state of that
+stage. A keyed stage stores the user's bytes at `window_end` 0, a windowed stage at the window's end, and a timed stage
+stores a `TimedState` at 1.
+
+A negative `stage` is a `RecordKind`. Such records need no migration: a release that does not know one ignores it, and
+deletes it with the job. Releases share journals, so never change a number or a format. Values are MessagePack unless
+their kind says otherwise.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, unique
+from typing import Any, NamedTuple
+
+import msgspec
+
+from palm.wire.source_record import NO_RECORD, Record, lines_later
+
+
+@unique
+class RecordKind(IntEnum):
+    """The `stage` of a job's own records. Each comment gives `(window_end, key)`, and then the value."""
+
+    SOURCE_TYPES = -100
+    """`(0, "")`: `SourceTypes`, as JSON."""
+
+    ROW_ORDER = -101
+    """`(checksum of the sink, hash of a row's key)`: a table's `ColumnWriters`, or a topic's newest rank and record."""
+
+    PARQUET_SCHEMA = -102
+    """`(checksum of the sink, "")`: the schema of the files so far, as Arrow serializes it."""
+
+    RANKS = -103
+    """`(0, hash of a sequence number and an id)`: the ranks of results that were set aside, as a list."""
+
+    MERGE_PROGRESS = -104
+    """`(0, the sink's URL)`: text that says how far a file sink is with merging its parts."""
+
+    REDUCTION = -105
+    """`(0, "")`: `ReductionHistory`."""
+
+    DIRECT = -106
+    """`(DirectRecord, a key of that kind)`: a part of a direct job's plan."""
+
+    WATERMARK_HOLDER = -107
+    """`(the stage's index, "")`: text that says what the stage's watermark is waiting for."""
+
+    RESULT_OFFSETS = -108
+    """`(the stage's index, "")`: `OffsetRange`."""
+
+    OWNER = -109
+    """`(0, "")`: `OwnerRecord`."""
+
+    INCREMENTAL_RUNS = -110
+    """`(0, "")`: `IncrementalRuns`."""
+
+    FINISHED_FILES = -111
+    """`(the source's index in its Merge, a file's name)`: `FinishedFile`. The name "/" lists the partition columns that
+    are text.
+    """
+
+    WAITING_EVENTS = -112
+    """`(the stage's index, "")`: `WaitingRecord`."""
+
+    FOLDER = -120
+    """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""
+
+    AGENDA = -1000
+    """Minus a timed stage's index. `(a time, an order)`: an `Entry`, or nothing for a timer. `(NO_TIMER, "")`:
+    `AgendaSummary`.
+    """
+
+    FAILED_TIMERS = -2000
+    """Minus a timed stage's index. `(0, a key)`: `FailedTimer`. `(1, the key, a zero byte and an order)`: the `Entry`
+    of an event that is held behind it.
+    """
+
+
+# -- sources and sinks ------------------------------------------------------------------------------------------------
+
+
+class SourceTypes(NamedTuple):
+    """The column types of a job's source, and those of the values that its payloads have marked."""
+
+    source: Any
+    marked: Any
+
+
+ColumnWriters = dict[str, int]
+"""For each column of a row, the sequence number or rank of the result that has last set it."""
+
+
+class RunTotals(msgspec.Struct):
+    """An incremental job's counts at the end of a run."""
+
+    files: int = 0
+    rows: int = 0
+    sent: int = 0
+    retries: int = 0
+
+
+class IncrementalRuns(msgspec.Struct):
+    """The counts so far, and the totals at the last two finishes. `finisher` is the claim that has finished last."""
+
+    files: int = 0
+    rows: int = 0
+    last: RunTotals = msgspec.field(default_factory=RunTotals)
+    before_last: RunTotals = msgspec.field(default_factory=RunTotals)
+    finisher: str = ""
+
+
+class FinishedFile(msgspec.Struct, array_like=True, gc=False):
+    """A finished file's size when it was read, and its size and version when it was last listed."""
+
+    read_size: int | None
+    size: int | None
+    version: str
+
+
+# -- jobs -------------------------------------------------------------------------------------------------------------
+
+
+class OwnerRecord(NamedTuple):
+    """The host, process id and client name of the process that has claimed the job with the fencing token `token`."""
+
+    token: str
+    process: tuple[str, int, str]
+
+
+class ReductionHistory(msgspec.Struct):
+    """The record that a pass with failures leaves for later runs. Its keys are bytes or strings."""
+
+    earlier_keys: set[Any] | None
+    """The keys of the passes that have ended, or None if they are unknown."""
+    kept: set[tuple[int, Any]] = set()
+    """The `ResultKey` of each result that the unfinished pass has committed."""
+    failed_messages: set[int] = set()
+    """The messages that the unfinished pass leaves out, most because they failed. Their retries wait for the next."""
+    counted: list[tuple[set[int], set[tuple[int, Any]]]] = []
+    """Each set of messages that failed only when a pass was repeated, with the keys whose results include them."""
+
+
+class DirectRecord(IntEnum):
+    """The parts of a direct job's plan. `palm.direct.client.plan` reads and writes them."""
+
+    SHARE = 0
+    """The share of the input that is done, as text."""
+    REDUCES = 1
+    """Exists if the job is a map-reduce."""
+    FILES = 2
+    SPLIT = 3
+    UNPUBLISHED = 4
+    TABLE = 5
+    MERGING = 6
+    BUNDLED_ROWS = 7
+
+
+# -- windows and timers -----------------------------------------------------------------------------------------------
+
+
+class Offset(NamedTuple):
+    """How much later the time of a result was than its origin, such as the start of the window that gave it."""
+
+    distance_us: int
+    origin_us: int
+
+
+class OffsetRange(NamedTuple):
+    """The extreme offsets of the results that a stage has received from the stage before it."""
+
+    lowest: Offset
+    highest: Offset
+
+
+class TimedState(NamedTuple):
+    """The user's state for one key of a timed stage, and the key's timer."""
+
+    state: bytes
+    due_us: int
+    ending_count: int
+    """How often the timer has fired after the source's last event."""
+
+
+Position = tuple[int, bytes]
+"""A place in a timed stage's agenda: a time, and an order within that time."""
+
+
+class Entry(msgspec.Struct, array_like=True, gc=False):
+    """An item of a timed stage's agenda.
+
+    It is an *event* if it has an id, and the *results* of a step if it has those too. Without an id it is a *timer*,
+    and stands for firing the key's timers up to its time.
+    """
+
+    time_us: int
+    order: bytes
+    key: bytes
+    id: str = ""
+    payload: bytes = b""
+    record: Record = NO_RECORD
+    """The record of the source message, with a line that is relative to `sequence`."""
+    sequence: int | None = None
+    index: int | None = None
+    """In a stage without `time`, the event's index in its batch."""
+    results: bytes | tuple[bytes, ...] | None = None
+
+    @property
+    def source_record(self) -> Record:
+        return lines_later(self.record, self.sequence or 0)
+
+
+class AgendaSummary(msgspec.Struct):
+    """What a timed stage remembers of its events. Release 0.7.0 cannot load one that has more fields."""
+
+    newest_us: int
+    arrivals: int = 0
+    """The number of events so far, which orders those of one partition that have the same time."""
+    has_ended: bool = False
+    """Whether the source is finished, so that the whole agenda is released."""
+
+
+class WaitingRecord(NamedTuple):
+    """The number of events in an agenda, as counted by the owner with the fencing token `token`."""
+
+    token: str
+    events: int
+
+
+class FailedTimer(msgspec.Struct):
+    """A timer that has failed, and has not succeeded since."""
+
+    id: str
+    due_us: int
+    released_until: Position
+    """How far the watermark had released the agenda at the failure. An event from here on is *new*."""
+    held_count: int = 0
+    new_count: int = 0
+    is_resumed: bool = False
+    """Whether it is in the agenda again. This record then only preserves its id."""
