@@ -10,8 +10,8 @@ from operator import itemgetter
 from typing import Any, Sequence
 
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_types import ROW_ORDER_STAGE
 from palm.named_jobs.records import pack, unpack
+from palm.named_jobs.stored_records import ColumnWriters, RecordKind
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.ports.journal import Transaction
 
@@ -30,9 +30,9 @@ class RowOrder:
 
     def __init__(self, job: JobContext, sink: str) -> None:
         self._job = job
-        self._states = StateTable(job.id, ROW_ORDER_STAGE)
+        self._states = StateTable(job.id, RecordKind.ROW_ORDER)
         self._sink = zlib.crc32(ascii(sink).encode())
-        self._latest: dict[StateKey, dict[str, int]] = {}
+        self._latest: dict[StateKey, ColumnWriters] = {}
         self._writes: list[tuple[int, list[str], set[StateKey]]] = []
         """For each row, its sequence number, the columns that it sets, and the spellings of its key."""
 

@@ -17,11 +17,9 @@ from palm.errors import BadRequest, UnreadableRecord
 from palm.messaging.jobs.message_outcomes import Outcome
 from palm.named_jobs.connector import Connector, FileConnector, Sink
 from palm.named_jobs.records import pack
+from palm.named_jobs.stored_records import IncrementalRuns, RecordKind, RunTotals
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
-
-RUNS_STAGE, FINISHED_FILES_STAGE = -110, -111
-"""Stage numbers for the job's own records, like those in `palm.named_jobs.job_types`."""
 
 _RUNS_KEY = (0, b"")
 
@@ -47,23 +45,6 @@ class LastRun(NamedTuple):
         if failure.sequence is not None and failure.sequence >= self.first_sequence:
             return True
         return self.has_retried and not isinstance(failure.error, UnreadableRecord)  # which is never retried
-
-
-class _Totals(msgspec.Struct):
-    files: int = 0
-    rows: int = 0
-    sent: int = 0
-    retries: int = 0
-
-
-class _Runs(msgspec.Struct):
-    """The counts so far, and the totals at the last two finishes. `finisher` is the claim that has finished last."""
-
-    files: int = 0
-    rows: int = 0
-    last: _Totals = msgspec.field(default_factory=_Totals)
-    before_last: _Totals = msgspec.field(default_factory=_Totals)
-    finisher: str = ""
 
 
 def is_incremental(source: object) -> bool:
@@ -108,7 +89,7 @@ def record_finish(tx: Transaction, job: int, owner: str) -> None:
     runs = _load(tx, job)
     if runs.finisher != owner:
         [(sent, retries)] = tx.execute("SELECT sent, retries FROM palm_jobs WHERE id = ?", [job])
-        runs.before_last, runs.last = runs.last, _Totals(runs.files, runs.rows, sent, retries)
+        runs.before_last, runs.last = runs.last, RunTotals(runs.files, runs.rows, sent, retries)
         runs.finisher = owner
         _save(tx, job, runs)
 
@@ -119,13 +100,13 @@ def load_last_run(tx: Transaction, job: int) -> LastRun:
     return LastRun(end.files - start.files, end.rows - start.rows, start.sent, end.retries > start.retries)
 
 
-def _load(tx: Transaction, job: int) -> _Runs:
-    stored = StateTable(job, RUNS_STAGE).get(tx, _RUNS_KEY)
-    return _Runs() if stored is None else msgspec.msgpack.decode(stored, type=_Runs)
+def _load(tx: Transaction, job: int) -> IncrementalRuns:
+    stored = StateTable(job, RecordKind.INCREMENTAL_RUNS).get(tx, _RUNS_KEY)
+    return IncrementalRuns() if stored is None else msgspec.msgpack.decode(stored, type=IncrementalRuns)
 
 
-def _save(tx: Transaction, job: int, runs: _Runs) -> None:
-    StateTable(job, RUNS_STAGE).save(tx, [(*_RUNS_KEY, pack(runs))])
+def _save(tx: Transaction, job: int, runs: IncrementalRuns) -> None:
+    StateTable(job, RecordKind.INCREMENTAL_RUNS).save(tx, [(*_RUNS_KEY, pack(runs))])
 
 
 def _counted(count: int, noun: str) -> str:

@@ -16,6 +16,7 @@ from palm.errors import MessageFailed, NoSuchFunction
 from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
+from palm.named_jobs.stored_records import RecordKind, SourceTypes
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads import marks
@@ -35,14 +36,6 @@ from palm.payloads.column_types import (
 )
 from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
-
-SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE, RANKS_STAGE, MERGE_STAGE = -100, -101, -102, -103, -104
-REDUCTION_STAGE, DIRECT_STAGE, HOLDER_STAGE, OFFSETS_STAGE = -105, -106, -107, -108
-OWNER_STAGE, WAITING_STAGE = -109, -112
-"""The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
-these records ignore them, and delete them with the job. `palm.named_jobs.incremental` has -110 and -111, and
-`palm.connectors.files.folder_records` has -120.
-"""
 
 _SOURCE_TYPES_KEY = (0, b"")
 _UNIFORM_TYPES = {
@@ -278,21 +271,21 @@ class JobTypes:
         return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
-        self.saved = StateTable(job, SOURCE_TYPES_STAGE).get(tx, _SOURCE_TYPES_KEY) or self.saved
-        self.source, self.marked = msgspec.json.decode(self.saved)
+        self.saved = StateTable(job, RecordKind.SOURCE_TYPES).get(tx, _SOURCE_TYPES_KEY) or self.saved
+        self.source, self.marked = msgspec.json.decode(self.saved, type=SourceTypes)
 
     def add_dumped(self, dumped: bytes) -> None:
         """Add the types that a worker of a direct job has found."""
-        source, marked = msgspec.json.decode(dumped)
+        source, marked = msgspec.json.decode(dumped, type=SourceTypes)
         self.add_source(source)
         self.marked = _merge(self.marked, marked)
 
     def dump(self) -> bytes:
-        return msgspec.json.encode([self.source, self.marked])
+        return msgspec.json.encode(SourceTypes(self.source, self.marked))
 
     def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
         if dumped != self.saved:
-            StateTable(job, SOURCE_TYPES_STAGE).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
+            StateTable(job, RecordKind.SOURCE_TYPES).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
 
     def _columns_of(self, index: int) -> FunctionColumns | None:
         if index not in self._columns:

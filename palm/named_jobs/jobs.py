@@ -19,11 +19,11 @@ from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.incremental import LastRun, load_last_run
-from palm.named_jobs.job_types import DIRECT_STAGE, HOLDER_STAGE, MERGE_STAGE
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.status import JobStatus, load_statuses
+from palm.named_jobs.stored_records import DirectRecord, RecordKind
 from palm.named_jobs.streams.reading import PAGE_ROWS, StreamState, read_pages
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.payloads.declared import StringForm
@@ -43,19 +43,17 @@ OLD_OUTPUT_STAYS = (
 
 DIRECT_PREFIX = "direct "
 """Precedes the description of a direct job's source."""
-DIRECT_SHARE, DIRECT_REDUCES = 0, 1
-"""The kinds of a direct job's records that have the share of its input that is done, and that mark a map-reduce."""
 
 _DIRECT_RECORD = (
-    f"SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {DIRECT_STAGE} AND window_end"
+    f"SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {RecordKind.DIRECT} AND window_end"
 )
 _FAILED_KEYS = (
     f"coalesce((SELECT failures FROM palm_emitted WHERE job = palm_jobs.id AND number = {FAILED_RESULTS_NUMBER}), 0)"
 )
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
-    f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {MERGE_STAGE} LIMIT 1), "
-    f"({_DIRECT_RECORD} = {DIRECT_SHARE}), "
+    f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {RecordKind.MERGE_PROGRESS} LIMIT 1), "
+    f"({_DIRECT_RECORD} = {DirectRecord.SHARE}), "
     "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
     f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS} + "
     f"(SELECT count(*) FROM palm_stream_failures WHERE job = palm_jobs.id AND is_queued = 0 AND {RETRIABLE_STEPS}), "
@@ -237,7 +235,7 @@ class NamedJobs:
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
             )
-            query = f"SELECT {_FAILED_KEYS}, ({_DIRECT_RECORD} = {DIRECT_REDUCES}) FROM palm_jobs WHERE id = ?"
+            query = f"SELECT {_FAILED_KEYS}, ({_DIRECT_RECORD} = {DirectRecord.REDUCES}) FROM palm_jobs WHERE id = ?"
             [(failed_keys, reduces)] = tx.execute(query, [job.id])
             if reduces is not None and (counts or failed_keys):
                 raise BadRequest(
@@ -290,7 +288,8 @@ class NamedJobs:
         with self._transaction(read_only=True) as tx:
             rows = tx.execute(
                 "SELECT name, value FROM palm_jobs JOIN palm_stream_states ON job = id "
-                f"WHERE namespace = ? AND state = 'running' AND updated_at > ? AND stage = {HOLDER_STAGE}",
+                "WHERE namespace = ? AND state = 'running' AND updated_at > ? "
+                f"AND stage = {RecordKind.WATERMARK_HOLDER}",
                 [self._namespace, self._journal.now() - 3 * HEARTBEAT_INTERVAL_S],
             )
         return [(name, reason.decode()) for name, reason in sorted(rows)]

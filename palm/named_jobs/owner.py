@@ -9,8 +9,8 @@ import os
 from typing import NamedTuple
 
 from palm.messaging.core import ClientCore
-from palm.named_jobs.job_types import OWNER_STAGE
 from palm.named_jobs.records import escape_for_storage, pack, unpack
+from palm.named_jobs.stored_records import OwnerRecord, RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
@@ -30,19 +30,19 @@ def save_owner(tx: Transaction, job: int, token: str, core: ClientCore) -> None:
     """Record that this process has claimed the job with the fencing token `token`."""
     assert core.engine is not None, "a client connects before it claims a job"
     owner = Owner(escape_for_storage(core.engine.host.name), os.getpid(), escape_for_storage(core.world.name))
-    StateTable(job, OWNER_STAGE).save(tx, [(0, b"", pack((token, owner)))])
+    StateTable(job, RecordKind.OWNER).save(tx, [(0, b"", pack(OwnerRecord(token, owner)))])
 
 
 def load_owners(tx: Transaction, namespace: str) -> dict[int, Owner]:
     """Return the recorded owners of the jobs that have not been marked as stopped or finished, by job id."""
     rows = tx.execute(
         "SELECT id, owner, value FROM palm_jobs CROSS JOIN palm_stream_states "
-        f"WHERE namespace = ? AND state = 'running' AND job = id AND stage = {OWNER_STAGE}",
+        f"WHERE namespace = ? AND state = 'running' AND job = id AND stage = {RecordKind.OWNER}",
         [namespace],
     )
     owners = {}
     for job, token, value in rows:
-        recorded_token, fields = unpack(value)
-        if recorded_token == token:
-            owners[job] = Owner(*fields)
+        record = OwnerRecord(*unpack(value))
+        if record.token == token:
+            owners[job] = Owner(*record.process)
     return owners

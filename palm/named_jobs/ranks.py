@@ -13,8 +13,8 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Iterable, Mapping, Sequence
 
-from palm.named_jobs.job_types import RANKS_STAGE
 from palm.named_jobs.records import escape_for_storage, pack, unpack
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.ports.journal import Transaction
 
@@ -32,17 +32,17 @@ RANKS_PER_COMMIT = 1 << 20
 
 
 def save_ranks(tx: Transaction, job: int, ranks: Mapping[Name, Sequence[int]]) -> None:
-    StateTable(job, RANKS_STAGE).save(tx, [(*_key_of(name), pack(values)) for name, values in ranks.items()])
+    StateTable(job, RecordKind.RANKS).save(tx, [(*_key_of(name), pack(values)) for name, values in ranks.items()])
 
 
 def load_ranks(tx: Transaction, job: int, names: Iterable[Name]) -> dict[Name, list[int]]:
     keys = {name: _key_of(name) for name in names}
-    stored = StateTable(job, RANKS_STAGE).load(tx, keys.values())
+    stored = StateTable(job, RecordKind.RANKS).load(tx, keys.values())
     return {name: unpack(stored.get(key) or pack([OLDEST])) for name, key in keys.items()}
 
 
 def has_ranks(job: int, tx: Transaction) -> bool:
-    return bool(StateTable(job, RANKS_STAGE).page(tx, 1))
+    return bool(StateTable(job, RecordKind.RANKS).page(tx, 1))
 
 
 def _key_of(name: Name) -> StateKey:

@@ -14,7 +14,7 @@ leaves out their keys.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Sequence
+from typing import Sequence
 
 import msgspec
 
@@ -24,31 +24,18 @@ from palm.core.message import Instance
 from palm.errors import BadRequest, PalmError
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.iterable_sources import hooks_of
-from palm.named_jobs.job_types import REDUCTION_STAGE
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.records import load_unfinished, pack, results_of
 from palm.named_jobs.rejections import save_failed_results
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stored_records import RecordKind, ReductionHistory
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unfinished import ReducedMessages
 from palm.ports.journal import Transaction
 
 _HISTORY_KEY = (0, b"")
-
-
-class _History(msgspec.Struct):
-    """The record that a pass with failures leaves for later runs. Its keys are bytes or strings."""
-
-    earlier_keys: set[Any] | None
-    """The keys of the passes that have ended, or None if they are unknown."""
-    kept: set[tuple[int, Any]] = set()
-    """The `ResultKey` of each result that the unfinished pass has committed."""
-    failed_messages: set[int] = set()
-    """The messages that the unfinished pass leaves out, most because they failed. Their retries wait for the next."""
-    counted: list[tuple[set[int], set[tuple[int, Any]]]] = []
-    """Each set of messages that failed only when a pass was repeated, with the keys whose results include them."""
 
 
 class ReductionSender:
@@ -73,7 +60,7 @@ class ReductionSender:
         self._has_groups = any(instance.every for instance in instances)
         self._has_one_reduction = sum(kind_named(instance.kind).reduces for instance in instances) == 1
         self._sinks = sinks
-        self._states = StateTable(job.id, REDUCTION_STAGE)
+        self._states = StateTable(job.id, RecordKind.REDUCTION)
         self._history = self._journal.transact(self._load_history, read_only=True)
         self._open_messages.postponed = self._history.failed_messages
 
@@ -152,10 +139,10 @@ class ReductionSender:
 
     # -- the history --------------------------------------------------------------------------------------------------
 
-    def _load_history(self, tx: Transaction) -> _History:
+    def _load_history(self, tx: Transaction) -> ReductionHistory:
         if stored := self._states.get(tx, _HISTORY_KEY):
-            return msgspec.msgpack.decode(stored, type=_History)
-        return _History(None if self._job.ledger.delivered else set())  # releases up to 0.6.0 store no keys
+            return msgspec.msgpack.decode(stored, type=ReductionHistory)
+        return ReductionHistory(None if self._job.ledger.delivered else set())  # releases up to 0.6.0 store no keys
 
     def _next_history(self, keys: list[ResultKey], failures: dict[int, Ending], *, has_ended: bool) -> bytes | None:
         """Return the encoded history once the results for `keys` are committed, or None if no run will need it."""
@@ -166,9 +153,9 @@ class ReductionSender:
         kept = history.kept.union(keys)
         counted = [*history.counted, (set(failures), history.kept)] if failures and history.kept else history.counted
         if not has_ended:
-            return pack(_History(history.earlier_keys, kept, failed_messages, counted))
+            return pack(ReductionHistory(history.earlier_keys, kept, failed_messages, counted))
         earlier_keys = None if history.earlier_keys is None else history.earlier_keys.union(key for _, key in kept)
-        return pack(_History(earlier_keys, counted=counted))
+        return pack(ReductionHistory(earlier_keys, counted=counted))
 
     # -- retries ------------------------------------------------------------------------------------------------------
 

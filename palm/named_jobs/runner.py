@@ -23,7 +23,7 @@ from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
-from palm.named_jobs.job_types import MERGE_STAGE, JobTypes, fetch_columns
+from palm.named_jobs.job_types import JobTypes, fetch_columns
 from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
@@ -39,6 +39,7 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.standby import Standby
 from palm.named_jobs.status import forget_status
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.named_jobs.waiting_results import WaitingResults
@@ -219,7 +220,7 @@ class NamedJobRunner:
         # often than this clock ticks.
         shared.journal.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
-        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, MERGE_STAGE])
+        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, RecordKind.MERGE_PROGRESS])
         save_owner(tx, job.id, owner, self._core)
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}

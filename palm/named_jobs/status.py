@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
 
 from palm.core.route import parse_route
 from palm.core.windows import US_PER_S
-from palm.named_jobs.job_types import HOLDER_STAGE, OWNER_STAGE, WAITING_STAGE
 from palm.named_jobs.owner import Owner, load_owners
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.stages import NO_WINDOW
-from palm.named_jobs.streams.tables import AGENDA_STAGE, TIMERS, StateTable
+from palm.named_jobs.streams.tables import TIMERS, StateTable
 from palm.named_jobs.streams.waiting_count import Waiting, load_waiting
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.ports.journal import Row, Transaction
@@ -75,7 +75,10 @@ def load_statuses(tx: Transaction, namespace: str, jobs: Sequence[JobInfo], now:
 
 def forget_status(tx: Transaction, job: int) -> None:
     """Delete the records that only an unfinished job needs."""
-    tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage IN (?, ?)", [job, OWNER_STAGE, WAITING_STAGE])
+    tx.execute(
+        "DELETE FROM palm_stream_states WHERE job = ? AND stage IN (?, ?)",
+        [job, RecordKind.OWNER, RecordKind.WAITING_EVENTS],
+    )
 
 
 def _load_stages(tx: Transaction, job: JobInfo, rows: list[Row], now: float) -> list[StageStatus]:
@@ -91,8 +94,10 @@ def _load_stages(tx: Transaction, job: JobInfo, rows: list[Row], now: float) -> 
             delay_s = None if job.state == "finished" else round(max(0.0, now - watermark), 3)
         is_timed = shape == TIMERS
         waiting = load_waiting(tx, job.id, index, owner) if is_timed else Waiting(0)
-        pending = StateTable(job.id, AGENDA_STAGE - index if is_timed else index).page(tx, 1, until=NO_TIMER - 1)
-        holdup = StateTable(job.id, HOLDER_STAGE).get(tx, (index, b"")) if job.state == "running" else None
+        pending = StateTable(job.id, RecordKind.AGENDA - index if is_timed else index).page(tx, 1, until=NO_TIMER - 1)
+        holdup = (
+            StateTable(job.id, RecordKind.WATERMARK_HOLDER).get(tx, (index, b"")) if job.state == "running" else None
+        )
         stages.append(
             StageStatus(
                 stage=str(route[index]),

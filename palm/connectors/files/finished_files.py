@@ -14,8 +14,9 @@ import msgspec
 from palm.connectors.files.locations import FileInfo
 from palm.connectors.files.partitions import Partitions
 from palm.core.text.printable import encodable
-from palm.named_jobs.incremental import FINISHED_FILES_STAGE, count_added
+from palm.named_jobs.incremental import count_added
 from palm.named_jobs.records import pack, unpack
+from palm.named_jobs.stored_records import FinishedFile, RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
@@ -31,15 +32,7 @@ _COLUMNS_KEY = b"/"
 """The key of the record that has the types of the partition columns. No file has this name."""
 
 
-class _Known(msgspec.Struct, array_like=True, gc=False):
-    """A finished file's size when it was read, and its size and version when it was last listed."""
-
-    read_size: int | None
-    size: int | None
-    version: str
-
-
-_decode_known = msgspec.msgpack.Decoder(_Known).decode
+_decode_known = msgspec.msgpack.Decoder(FinishedFile).decode
 
 
 class ChangedFile(NamedTuple):
@@ -75,7 +68,7 @@ class FinishedFiles:
 
     def load(self, tx: Transaction) -> None:
         query = "SELECT key, value FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end = ?"
-        self._stored = dict(tx.execute(query, [self._job, FINISHED_FILES_STAGE, self._source_index]))
+        self._stored = dict(tx.execute(query, [self._job, RecordKind.FINISHED_FILES, self._source_index]))
 
     def __len__(self) -> int:
         """Return how many files were finished at the time of `load`."""
@@ -95,7 +88,7 @@ class FinishedFiles:
             known, version = _decode_known(self._stored[key]), _version_of(file)
             if (file.size, version) == (known.size, known.version):
                 continue
-            comparison.records[key] = pack(_Known(known.read_size, file.size, version))
+            comparison.records[key] = pack(FinishedFile(known.read_size, file.size, version))
             if file.size in (known.size, known.read_size):
                 touched.append(file.name)
             else:
@@ -122,13 +115,15 @@ class FinishedFiles:
 
     def save(self, tx: Transaction, records: dict[bytes, bytes]) -> None:
         rows = [(self._source_index, key, value) for key, value in records.items()]
-        StateTable(self._job, FINISHED_FILES_STAGE).save(tx, rows)
+        StateTable(self._job, RecordKind.FINISHED_FILES).save(tx, rows)
 
     def add(self, tx: Transaction, files: Sequence[FileInfo], rows: int = 0) -> None:
         """Record files as finished, and count them and `rows` for this run. This must be part of the commit that stores
         the last rows of these files.
         """
-        self.save(tx, {_key_of(file.name): pack(_Known(file.size, file.size, _version_of(file))) for file in files})
+        self.save(
+            tx, {_key_of(file.name): pack(FinishedFile(file.size, file.size, _version_of(file))) for file in files}
+        )
         count_added(tx, self._job, files=len(files), rows=rows)
 
 
@@ -141,7 +136,7 @@ def _version_of(file: FileInfo) -> str:
     return file.etag.strip('"') or repr(float(file.written_at))
 
 
-def _size_has_changed(file: FileInfo, known: _Known, url: str) -> str:
+def _size_has_changed(file: FileInfo, known: FinishedFile, url: str) -> str:
     sizes = "" if None in (known.read_size, file.size) else f" from {known.read_size} to {file.size} bytes"
     return (
         f"{file.name} in {url} has changed{sizes} since the job read it, perhaps because its upload had not finished, "

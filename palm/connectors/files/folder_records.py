@@ -6,10 +6,8 @@ import zlib
 from typing import Mapping
 
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateTable
-
-FOLDER_STAGE = -120
-"""Like the stage numbers in `palm.named_jobs.job_types`."""
 
 
 class FolderRecords:
@@ -17,7 +15,7 @@ class FolderRecords:
 
     def __init__(self, job: JobContext, url: str) -> None:
         self._job = job
-        self._states = StateTable(job.id, FOLDER_STAGE)
+        self._states = StateTable(job.id, RecordKind.FOLDER)
         self._sink = zlib.crc32(ascii(url).encode())
 
     def get(self, key: bytes) -> bytes | None:
@@ -30,7 +28,7 @@ class FolderRecords:
             rows = tx.execute(
                 "SELECT key, value FROM palm_stream_states "
                 "WHERE job = ? AND stage = ? AND window_end = ? AND key >= ? AND key < ? ORDER BY key",
-                [self._job.id, FOLDER_STAGE, self._sink, prefix, prefix + b"\xff"],
+                [self._job.id, RecordKind.FOLDER, self._sink, prefix, prefix + b"\xff"],
             )
         return dict(rows)
 

@@ -11,7 +11,7 @@ from typing import BinaryIO, ContextManager, Sequence
 from palm.connectors.files.line_batches import Opener
 from palm.errors import JournalError
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_types import MERGE_STAGE
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateTable
 
 REPORT_INTERVAL_S = 1.0
@@ -52,4 +52,4 @@ class MergeProgress:
     def _store(self, text: bytes | None) -> None:
         key = self._url.encode(errors="replace")[-1024:]  # a limit of PostgreSQL's indexes
         with suppress(JournalError), self._job.journal.transaction() as tx:  # no reason to start the merge over
-            StateTable(self._job.id, MERGE_STAGE).save(tx, [(0, key, text)])
+            StateTable(self._job.id, RecordKind.MERGE_PROGRESS).save(tx, [(0, key, text)])

@@ -23,7 +23,8 @@ from palm.connectors.files.table_schema import Schema as Schema
 from palm.connectors.files.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
-from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE, JobTypes
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.payloads.column_types import ColumnType
 
@@ -95,7 +96,7 @@ class FolderSchema:
     def __init__(self, job: JobContext, url: str) -> None:
         self._job = job
         self._url = url
-        self._states = StateTable(job.id, PARQUET_SCHEMA_STAGE)
+        self._states = StateTable(job.id, RecordKind.PARQUET_SCHEMA)
         self._key = (zlib.crc32(ascii(url).encode()), b"")
 
     def fit_lines(self, lines: bytes, files: WrittenFiles) -> list[Any]:

@@ -23,19 +23,15 @@ from palm.direct.client.failures import EndedRows
 from palm.direct.client.inputs import InputChange, InputFiles
 from palm.direct.messages import Answer, FailedRow
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable
-from palm.named_jobs.job_types import DIRECT_STAGE
-from palm.named_jobs.jobs import DIRECT_REDUCES, DIRECT_SHARE
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.stored_records import DirectRecord, RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 MERGE_BYTES = 8 << 20
 """The size of the tables that one split of a map-reduce's second round merges, unless one partition is larger."""
-
-_FILES, _SPLIT, _UNPUBLISHED, _TABLE, _MERGING, _BUNDLED_ROWS = range(2, 8)
-"""The kinds of record, after `DIRECT_SHARE` and `DIRECT_REDUCES`. They take the place of a window's end."""
 
 
 _Write = Callable[[Transaction], None]
@@ -79,13 +75,13 @@ class Plan:
             self._outcome_queue.record(Progress(write=self._delete_records))
             stored = []
 
-        self.splits = _in_input_order(_decode(stored, _SPLIT, InputSplit))
+        self.splits = _in_input_order(_decode(stored, DirectRecord.SPLIT, InputSplit))
         self.left_bytes = sum(split.size_bytes for split in self.splits.values())
-        self.unpublished: dict[bytes, list[WrittenFile]] = _decode(stored, _UNPUBLISHED, list[WrittenFile])
+        self.unpublished: dict[bytes, list[WrittenFile]] = _decode(stored, DirectRecord.UNPUBLISHED, list[WrittenFile])
         self.has_written = False
-        self.bundled_rows: int = _decode(stored, _BUNDLED_ROWS, int).get(b"", 0)
-        self.is_merging = any(record.kind == _MERGING for record in stored)
-        self._tables: list[WrittenTable] = list(_decode(stored, _TABLE, WrittenTable).values())
+        self.bundled_rows: int = _decode(stored, DirectRecord.BUNDLED_ROWS, int).get(b"", 0)
+        self.is_merging = any(record.kind == DirectRecord.MERGING for record in stored)
+        self._tables: list[WrittenTable] = list(_decode(stored, DirectRecord.TABLE, WrittenTable).values())
         self._range_counts = Counter[bytes]()
         """The number of pending ranges of each file, by its name."""
         for split in self.splits.values():
@@ -95,7 +91,7 @@ class Plan:
         if source.is_incremental:
             finished = FinishedFiles(context.id)
             context.read(finished.load)
-        self.inputs = InputFiles(location, _decode(stored, _FILES, list[FileRange]).get(b"", []), finished)
+        self.inputs = InputFiles(location, _decode(stored, DirectRecord.FILES, list[FileRange]).get(b"", []), finished)
         # Once the tables of a map-reduce are being merged, no row can join them.
         change = self.inputs.begin_run(listing, self._pending_ranges(), accepts_new_files=not self.is_merging)
         self._apply(change)
@@ -139,8 +135,8 @@ class Plan:
         if not (change.dropped or change.added or change.failures or change.records):
             return []
         records = [
-            _Record(_FILES, b"", pack(self.inputs.files)),
-            _Record(DIRECT_REDUCES, b"", b"1" if self._traits.is_reducing else None),
+            _Record(DirectRecord.FILES, b"", pack(self.inputs.files)),
+            _Record(DirectRecord.REDUCES, b"", b"1" if self._traits.is_reducing else None),
         ]
         with self._threads.changed:
             splits = self._drop_ranges(change.dropped, records)
@@ -179,18 +175,18 @@ class Plan:
 
     def commit_answer(self, key: bytes, rest: Sequence[InputSplit], answer: Answer) -> list[bytes]:
         """Replace a split with its rest, and store what it has done, in one transaction."""
-        records = [_Record(_TABLE, table.id.encode(), pack(table)) for table in answer.tables]
+        records = [_Record(DirectRecord.TABLE, table.id.encode(), pack(table)) for table in answer.tables]
         with self._threads.changed:
             split = self.splits[key]
             ended = self._end_rows(answer, has_keys=bool(split.partitions))
             if answer.bundled_rows:
                 self.bundled_rows += answer.bundled_rows
-                records.append(_Record(_BUNDLED_ROWS, b"", pack(self.bundled_rows)))
+                records.append(_Record(DirectRecord.BUNDLED_ROWS, b"", pack(self.bundled_rows)))
             self._tables += answer.tables
             if answer.files:
                 self.has_written = True
                 self.unpublished[key] = answer.files
-                records.append(_Record(_UNPUBLISHED, key, pack(answer.files)))
+                records.append(_Record(DirectRecord.UNPUBLISHED, key, pack(answer.files)))
             self._remove_split(key, records)
             keys = self._add_splits(rest, records)
             finished = [file_range.name for file_range in split.ranges if not self._range_counts[file_range.name]]
@@ -202,7 +198,7 @@ class Plan:
         with self._threads.changed:
             for key in keys:
                 del self.unpublished[key]
-            self._save([_Record(_UNPUBLISHED, key, None) for key in keys])
+            self._save([_Record(DirectRecord.UNPUBLISHED, key, None) for key in keys])
 
     def _end_rows(self, answer: Answer, *, has_keys: bool = False) -> EndedRows:
         ended = EndedRows(
@@ -223,7 +219,7 @@ class Plan:
             self.splits[key] = split
             self.left_bytes += split.size_bytes
             self._range_counts.update(file_range.name for file_range in split.ranges)
-            records.append(_Record(_SPLIT, key, pack(split)))
+            records.append(_Record(DirectRecord.SPLIT, key, pack(split)))
             keys.append(key)
         return keys
 
@@ -231,7 +227,7 @@ class Plan:
         split = self.splits.pop(key)
         self.left_bytes -= split.size_bytes
         self._range_counts.subtract(file_range.name for file_range in split.ranges)
-        records.append(_Record(_SPLIT, key, None))
+        records.append(_Record(DirectRecord.SPLIT, key, None))
 
     # -- the second round of a map-reduce -----------------------------------------------------------------------------
 
@@ -247,7 +243,7 @@ class Plan:
         for number in range(count):
             partitions = range(PARTITIONS * number // count, PARTITIONS * (number + 1) // count)
             splits.append(InputSplit(partitions=list(partitions)))
-        records = [_Record(_MERGING, b"", b"")]
+        records = [_Record(DirectRecord.MERGING, b"", b"")]
         with self._threads.changed:
             self.is_merging = True
             keys = self._add_splits(splits, records)
@@ -267,19 +263,19 @@ class Plan:
         job = self._context.id
         [(sent,)] = tx.execute("SELECT sent FROM palm_jobs WHERE id = ?", [job])
         query = "SELECT window_end, key, value FROM palm_stream_states WHERE job = ? AND stage = ?"
-        return sent, [_Record(*row) for row in tx.execute(query, [job, DIRECT_STAGE])]
+        return sent, [_Record(*row) for row in tx.execute(query, [job, RecordKind.DIRECT])]
 
     def _delete_records(self, tx: Transaction) -> None:
-        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [self._context.id, DIRECT_STAGE])
+        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [self._context.id, RecordKind.DIRECT])
 
     def _save(self, records: list[_Record], *writes: _Write) -> None:
         """Queue a write for the next commit. The caller holds the lock, so writes have the order of the changes."""
-        records.append(_Record(DIRECT_SHARE, b"", b"%.4f" % self.share_done))
+        records.append(_Record(DirectRecord.SHARE, b"", b"%.4f" % self.share_done))
         self._outcome_queue.record(Progress(write=partial(self._write, records, writes)))
         self._threads.changed.notify_all()
 
     def _write(self, records: list[_Record], writes: Sequence[_Write], tx: Transaction) -> None:
-        StateTable(self._context.id, DIRECT_STAGE).save(tx, records)
+        StateTable(self._context.id, RecordKind.DIRECT).save(tx, records)
         for write in writes:
             write(tx)
 

@@ -11,11 +11,13 @@ from functools import partial
 from math import inf
 from typing import Protocol, Sequence
 
+import msgspec
+
 from palm.core.windows import US_PER_S
-from palm.named_jobs.job_types import OFFSETS_STAGE
-from palm.named_jobs.records import pack, unpack
+from palm.named_jobs.records import pack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stalls import MAX_STALL_S
+from palm.named_jobs.stored_records import Offset, OffsetRange, RecordKind
 from palm.named_jobs.streams.events import Events, Indexes, pick
 from palm.named_jobs.streams.tables import StateTable, Write
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, PARTITION_IDLE_S
@@ -54,22 +56,21 @@ class EarlierStages:
         self._stages = stages
         self._predecessor = stages[-1] if is_adjacent else None
         self._has_warned = False
-        self._table = StateTable(job.id, OFFSETS_STAGE)
-        self._offsets: list[list[int]] = []
-        """The lowest and the highest `[time - origin, origin]` of the predecessor's results so far."""
+        self._table = StateTable(job.id, RecordKind.RESULT_OFFSETS)
+        self._offsets: OffsetRange | None = None
         if stored := job.read(lambda tx: self._table.get(tx, (index, b""))):
-            self._offsets = unpack(stored)
+            self._offsets = msgspec.msgpack.decode(stored, type=OffsetRange)
 
     def note_results(self, events: Events, indexes: Indexes) -> list[Write]:
         """Compare the times of the events that have reached the stage with their origins."""
         if self._predecessor is None:
             return []
         pairs = zip(pick(events.times_us, indexes), pick(events.origins_us, indexes), strict=True)
-        offsets = [[time_us - origin_us, origin_us] for time_us, origin_us in pairs if origin_us is not None]
+        offsets = [(time_us - origin_us, origin_us) for time_us, origin_us in pairs if origin_us is not None]
         if not offsets:
             return []
-        offsets += self._offsets
-        self._offsets = [min(offsets), max(offsets)]
+        offsets += self._offsets or ()
+        self._offsets = OffsetRange(Offset(*min(offsets)), Offset(*max(offsets)))
         return [partial(self._table.save, rows=[(self._index, b"", pack(self._offsets))])]
 
     def earliest_time_us(self, idle_for_s: float, span_us: int, open_until_us: int | None) -> float:
@@ -95,12 +96,11 @@ class EarlierStages:
 
     def _is_predictable(self, predecessor: EarlierStage) -> bool:
         # One result shows nothing: a time in another unit, or rounded to a month, may also be its window's start.
-        if not self._offsets or self._offsets[0] == self._offsets[1]:
+        if self._offsets is None or self._offsets.lowest == self._offsets.highest:
             return False
-        (lowest_us, _), (highest_us, _) = self._offsets
-        if predecessor.window_us and highest_us > predecessor.window_us:
+        if predecessor.window_us and self._offsets.highest.distance_us > predecessor.window_us:
             return False
-        return lowest_us >= 0
+        return self._offsets.lowest.distance_us >= 0
 
     def _is_result_coming(self, holding: list[EarlierStage], open_until_us: int | None) -> bool:
         """Whether an earlier window will close by itself, or is known to belong in one of the stage's open windows."""
@@ -111,8 +111,8 @@ class EarlierStages:
         predecessor = self._predecessor
         if predecessor not in holding or not predecessor.window_us or not self._is_predictable(predecessor):
             return False
-        highest_us, _ = self._offsets[1]
-        return predecessor.newest_origin_us() + highest_us < open_until_us
+        assert self._offsets is not None, "a prediction needs results"
+        return predecessor.newest_origin_us() + self._offsets.highest.distance_us < open_until_us
 
     def _warn_if_stuck(self, holding: list[EarlierStage], idle_for_s: float) -> None:
         if self._has_warned or idle_for_s < PARTITION_IDLE_S:

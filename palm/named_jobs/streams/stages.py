@@ -25,13 +25,13 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
-from palm.named_jobs.job_types import HOLDER_STAGE
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.ranks import Name
 from palm.named_jobs.records import escape_for_storage, pack, results_of
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stalls import MAX_STALL_BESIDE_LIVE_S, MAX_STALL_S
+from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.earlier_stages import EarlierStages
 from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
 from palm.named_jobs.streams.horizon import Horizon
@@ -215,7 +215,7 @@ class WatermarkedStage(ABC):
         self._watermarks = Watermarks(NO_WATERMARK, {}, idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
-        self._explanations, self._explained_at = StateTable(job.id, HOLDER_STAGE), time.monotonic()
+        self._explanations, self._explained_at = StateTable(job.id, RecordKind.WATERMARK_HOLDER), time.monotonic()
         self._explanation: bytes | None = None
         job.read(self._load_watermarks)
 

@@ -25,8 +25,6 @@ TIMERS = "timers"
 """The shape of a timed stage in `palm_stream_stages`. Releases up to 0.6.0 refuse to continue a job that has it."""
 TIMED_STATE = 1
 """The `window_end` of a timed stage's states. Those that it has stored as a keyed stage have 0."""
-AGENDA_STAGE = -1000
-"""The agenda of the timed stage at `index` is stored under the stage number `AGENDA_STAGE - index`."""
 
 RETRIABLE_STEPS = (
     "sequence IS NULL AND stage >= (SELECT min(timed.stage) FROM palm_stream_stages AS timed "

@@ -10,9 +10,9 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from palm.named_jobs.job_types import WAITING_STAGE
 from palm.named_jobs.records import pack, unpack
-from palm.named_jobs.streams.tables import AGENDA_STAGE, StateTable, Write
+from palm.named_jobs.stored_records import RecordKind, WaitingRecord
+from palm.named_jobs.streams.tables import StateTable, Write
 from palm.ports.journal import Transaction, journal_timeout
 from palm.wire.streams import NO_TIMER
 
@@ -33,26 +33,26 @@ class WaitingCount:
     """The count that the owner of a job keeps for the timed stage at `index`."""
 
     def __init__(self, job: int, index: int, tx: Transaction) -> None:
-        self._table, self._index = StateTable(job, WAITING_STAGE), index
+        self._table, self._index = StateTable(job, RecordKind.WAITING_EVENTS), index
         [(self._owner,)] = tx.execute("SELECT owner FROM palm_jobs WHERE id = ?", [job])
         query = f"SELECT count(*) {_AGENDA_ROWS} AND length(value) > 0"
         with journal_timeout(inf):  # a job must be able to start with an agenda of any size
-            [(self._events,)] = tx.execute(query, [job, AGENDA_STAGE - index])
+            [(self._events,)] = tx.execute(query, [job, RecordKind.AGENDA - index])
 
     def add(self, change: int) -> Write:
         """Change the count, and return the write that must be committed together with the agenda's rows."""
         self._events += change
-        return partial(self._table.save, rows=[(self._index, b"", pack((self._owner, self._events)))])
+        return partial(self._table.save, rows=[(self._index, b"", pack(WaitingRecord(self._owner, self._events)))])
 
 
 def load_waiting(tx: Transaction, job: int, index: int, owner: str) -> Waiting:
     """Read the count of the timed stage at `index`. `owner` is the job's current fencing token."""
-    if stored := StateTable(job, WAITING_STAGE).get(tx, (index, b"")):
-        counted_by, events = unpack(stored)
-        if counted_by == owner:
-            return Waiting(events)
+    if stored := StateTable(job, RecordKind.WAITING_EVENTS).get(tx, (index, b"")):
+        record = WaitingRecord(*unpack(stored))
+        if record.token == owner:
+            return Waiting(record.events)
     [(rows, events)] = tx.execute(
         f"SELECT count(*), count(nullif(size, 0)) FROM (SELECT length(value) AS size {_AGENDA_ROWS} LIMIT ?) AS agenda",
-        [job, AGENDA_STAGE - index, MAX_SCANNED_ROWS],
+        [job, RecordKind.AGENDA - index, MAX_SCANNED_ROWS],
     )
     return Waiting(events, rows < MAX_SCANNED_ROWS)

@@ -18,7 +18,8 @@ import pytest
 import palm
 from palm import Record, RecordBatch
 from palm.errors import LateEvent
-from palm.named_jobs.streams.tables import AGENDA_STAGE, StateTable
+from palm.named_jobs.stored_records import RecordKind
+from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.streams.waiting_count import load_waiting
 from palm.wire.streams import NO_TIMER
 from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
@@ -201,7 +202,7 @@ def check_waiting_count(supervisor: Supervisor) -> None:
     with supervisor.sim.journal.transaction(read_only=True) as tx:
         query = "SELECT job, stage, owner FROM palm_stream_stages JOIN palm_jobs ON job = id WHERE shape = 'timers'"
         for job, stage, owner in tx.execute(query):
-            rows = StateTable(job, AGENDA_STAGE - stage).page(tx, 10_000, until=NO_TIMER - 1)
+            rows = StateTable(job, RecordKind.AGENDA - stage).page(tx, 10_000, until=NO_TIMER - 1)
             assert load_waiting(tx, job, stage, owner).events == sum(bool(value) for _, _, value in rows)
 
 
