@@ -84,7 +84,7 @@ def timer_id(prefix: str, key: KeyState, event_id: str) -> str:
     return f"{prefix}{key.due_us}.{key.key.decode()}{event_id and '.'}{event_id}"
 
 
-class Request(msgspec.Struct, gc=False):
+class StreamRequest(msgspec.Struct, gc=False):
     """A request to a keyed or windowed stream server. The request asks the server to describe itself, to find the keys
     and timestamps of events, or to update the state of each key with that key's events.
 
@@ -191,14 +191,14 @@ class Reply(msgspec.Struct, gc=False):
 encode = msgspec.msgpack.encode
 decode_reply = msgspec.msgpack.Decoder(Reply).decode
 decode_description = msgspec.msgpack.Decoder(Description).decode
-_REQUEST = msgspec.msgpack.Decoder(Request)
+_REQUEST = msgspec.msgpack.Decoder(StreamRequest)
 
 
-def encode_request(request: Request) -> bytes:
+def encode_request(request: StreamRequest) -> bytes:
     return REQUEST_PREFIX + encode(request)
 
 
-def decode_request(payload: bytes) -> Request | None:
+def decode_request(payload: bytes) -> StreamRequest | None:
     """Decode a request, or return None if the payload is something else."""
     if not payload.startswith(REQUEST_PREFIX):
         return None

@@ -20,7 +20,7 @@ from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, pick, put
 from palm.named_jobs.streams.tables import StateKey
-from palm.wire.streams import FailedTry, Reply, Request, decode_reply, encode_request
+from palm.wire.streams import FailedTry, Reply, StreamRequest, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WORK_PER_PARTITION_S = 0.016
@@ -65,7 +65,7 @@ class _Batch:
     has_one_record: bool = False
     request_budget_ns: int | None = None
     has_met_old_server: bool = False
-    """Whether a server needs the ids listed, as those of release 0.4.0 do. See `Request.id_prefix`."""
+    """Whether a server needs the ids listed, as those of release 0.4.0 do. See `StreamRequest.id_prefix`."""
 
 
 class PartitionedSender:
@@ -192,7 +192,7 @@ class _Partition:
         self._batch.events.errors[self.sent[0]] = ending if isinstance(ending, PalmError) else MessageFailed(unexpected)
         self._next += 1
 
-    def _request(self) -> Request:
+    def _request(self) -> StreamRequest:
         batch, events = self._batch, self._batch.events
         max_events = 1 if self._next < self._isolate_until else self._max_events
         while True:
@@ -206,7 +206,7 @@ class _Partition:
         records = events.records[:1] if batch.has_one_record else pick(events.records, sent)
         sequences: Sequence[Any] = pick(events.sequences, sent)
         self._has_sent_ids = batch.id_prefix is None or batch.has_met_old_server
-        return Request(
+        return StreamRequest(
             batch.operation,
             events.ids_at(sent) if self._has_sent_ids else [],
             payloads,

@@ -37,7 +37,7 @@ from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages,
 from palm.named_jobs.streams.tables import write_of
 from palm.named_jobs.streams.timed import ClockStage, TimedStage, timed_stage
 from palm.wire.source_record import NO_RECORD
-from palm.wire.streams import Description, Request, decode_description, encode_request
+from palm.wire.streams import Description, StreamRequest, decode_description, encode_request
 
 Stage = StatelessStages | KeyedStage | WindowedStage | TimedStage
 
@@ -440,7 +440,7 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind], descriptions: dict[int
 
 
 def _fetch_description(job: SenderContext, index: int) -> Description:
-    request = encode_request(Request("describe", accepts_timers=True))
+    request = encode_request(StreamRequest("describe", accepts_timers=True))
     [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
     if isinstance(ending, PalmError):
         raise ending

@@ -33,7 +33,7 @@ from palm.wire.streams import (
     KeyState,
     Output,
     Reply,
-    Request,
+    StreamRequest,
     decode_reply,
     encode_request,
     timer_id,
@@ -191,7 +191,7 @@ class _Partition:
                 return True
         return False
 
-    def _request(self, budget_ns: int, max_steps: int) -> Request:
+    def _request(self, budget_ns: int, max_steps: int) -> StreamRequest:
         sent = self._sent
         slot_of_key = defaultdict[bytes, int](count().__next__)
         slots = [slot_of_key[entry.key] for entry in sent]
@@ -206,7 +206,7 @@ class _Partition:
             is_event_applied=self._is_event_applied,
             max_steps=None if self._is_single_step else max_steps,
         )
-        return Request(
+        return StreamRequest(
             "advance",
             ids=[entry.id for entry in sent],
             events=[entry.payload for entry in sent],

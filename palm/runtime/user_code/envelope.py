@@ -22,7 +22,7 @@ from palm.ports.child import UNCOMMITTED_END
 from palm.runtime.user_code.nested_calls import NestedCalls
 from palm.wire.metadata import MAX_PROGRESS_BYTES, decode_progress, metadata_of
 from palm.wire.source_record import Record, decode_record
-from palm.wire.streams import Request
+from palm.wire.streams import StreamRequest
 
 CLEANUP_NS = 5_000_000_000
 """How long a child process or an asynchronous generator may take to clean up after a cancellation. That often includes
@@ -79,7 +79,7 @@ class Work(Struct):
     """A pair that describes the last message that incremented counters in the key-value store. The first item is the
     message's index and `event_id`, and the second is the number of times that the message incremented each key.
     """
-    stream_request: Request | None = None
+    stream_request: StreamRequest | None = None
     """The events in the current message, while a `KeyedServer` or `WindowedServer` handles one of them."""
     event_index: int = 0
     waits: dict[Wait, None] | None = None

@@ -1,5 +1,5 @@
 """Wraps the functions of a `KeyedServer`, `TimedServer` or `WindowedServer` as ordinary functions whose payload is a
-`Request` with a batch of events.
+`StreamRequest` with a batch of events.
 
 The user's state is decoded before each event and encoded again after the event. As a result, the output does not depend
 on how events are grouped into requests. Also, if a function modifies its decoded copy of the state and then raises an
@@ -44,7 +44,7 @@ from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.scope import await_in_context
 from palm.runtime.user_code.timed_steps import Step, StepFunctions, Steps
 from palm.wire import streams
-from palm.wire.streams import MAX_KEY_BYTES, NEEDS_NAMED_JOB, Description, FailedTry, Reply, Request
+from palm.wire.streams import MAX_KEY_BYTES, NEEDS_NAMED_JOB, Description, FailedTry, Reply, StreamRequest
 
 Function = Callable[..., Any]
 Answer = bytes | Iterator[bytes]
@@ -141,7 +141,7 @@ class _Call(AbstractContextManager["_Call"]):
         assert work is not None, "a served function has a message"
         if request.failed_try is not None and work.tries == 1:
             raise ResumeError(request.failed_try)
-        self.request: Request = request
+        self.request: StreamRequest = request
         self.reply = Reply(states=request.states)
         self.results_bytes = self.used_slots = 0
         self.max_payload_bytes: int = cast(Any, work.invocation).router.limit  # `Invocation` imports this module

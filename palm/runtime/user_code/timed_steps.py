@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results.routing import RefusedResult
-from palm.wire.streams import NO_TIMER, Output, Reply, Request, timer_id
+from palm.wire.streams import NO_TIMER, Output, Reply, StreamRequest, timer_id
 
 MAX_ENDING_TIMERS = 1000
 """How often a key's timer may fire after the source's last event. A periodic timer would never let the job finish."""
@@ -50,7 +50,9 @@ class Steps:
     Each step has two halves, so that the caller can await the result of an async function between them.
     """
 
-    def __init__(self, functions: StepFunctions, request: Request, reply: Reply, work: Work, max_bytes: int) -> None:
+    def __init__(
+        self, functions: StepFunctions, request: StreamRequest, reply: Reply, work: Work, max_bytes: int
+    ) -> None:
         assert request.advance is not None, "the operation is advance"
         self._functions = functions
         self._request = request
@@ -109,7 +111,7 @@ class Steps:
         assert key.state is not None, "only a key with a state has a timer"
         event_id = self._request.ids[self._index] if self._reply.is_event_applied else ""
         # A timer has no message, so `self.message` comes from a request that has only its id.
-        self._work.stream_request = Request("advance", [timer_id(self._advance.timer_prefix, key, event_id)])
+        self._work.stream_request = StreamRequest("advance", [timer_id(self._advance.timer_prefix, key, event_id)])
         self._work.event_index = 0
         now = key.due_us / US_PER_S
         is_ending = key.due_us > self._advance.ending_after_us

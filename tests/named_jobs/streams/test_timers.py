@@ -11,7 +11,7 @@ from palm import KeyedServer, TimedServer, Window, WindowedServer
 from palm.errors import BadRequest, JobChanged, PalmError
 from palm.named_jobs.streams import sender
 from palm.testing import Simulation, simulate
-from palm.wire.streams import Request, encode_request
+from palm.wire.streams import StreamRequest, encode_request
 
 
 class Alarms(TimedServer):
@@ -297,7 +297,7 @@ def test_instance_that_is_still_keyed_fails_no_event(is_upgraded):
 
 def test_older_client_is_refused_before_it_reads():
     with simulate(Alarms) as sim, pytest.raises(PalmError, match=r"release 0\.7\.0 or later"):
-        sim.client().call("alarms.set", encode_request(Request("describe")))
+        sim.client().call("alarms.set", encode_request(StreamRequest("describe")))
 
 
 @pytest.mark.parametrize(
