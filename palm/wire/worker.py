@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
+from itertools import chain
 from struct import Struct
 from typing import Any
 
@@ -70,7 +71,9 @@ def encode_init(
     progress_pause_s: float = 0,
 ) -> bytes:
     message = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
-    message.revision, message.max_results, message.max_results_bytes = REVISION, MAX_PARTS, max_results_bytes
+    message.revision = REVISION
+    message.max_results = MAX_PARTS
+    message.max_results_bytes = max_results_bytes
     message.progress_pause_us = int(progress_pause_s * 1e6)
     return _framed(pb.ToWorker(birth=message))
 
@@ -82,11 +85,13 @@ def encode_work(
 
     `sizes` gives the number of messages to pass to each call of the function, or is None for one message per call.
     """
-    joined = not isinstance(batches[0].payloads[0], bytes)
-    message = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
-    sequences = batches[0].sequences
-    # Write a single packed field, because the Java library reads only the last of several.
-    consecutive = packed_field(_SEQUENCE, sequences) if len(batches) == 1 and isinstance(sequences, range) else b""
+    is_joined = not isinstance(batches[0].payloads[0], bytes)
+    message = pb.Work(function=function, joined=is_joined, size=sizes, number=number, concurrent=concurrent)
+    # A range is faster to encode by hand. Only one may be, because the Java library reads only the last packed field.
+    encoded_sequences = b""
+    if len(batches) == 1 and isinstance(batches[0].sequences, range):
+        encoded_sequences = packed_field(_SEQUENCE, batches[0].sequences)
+    # An optional column is either empty, or has an entry for every message of every batch.
     has_deadlines = any(batch.remaining is not None for batch in batches)
     has_attempts = any(batch.attempts is not None for batch in batches)
     has_tries = any(batch.tries for batch in batches)
@@ -94,36 +99,46 @@ def encode_work(
     for batch in batches:
         count = len(batch.sequences)
         payloads: Any = batch.payloads
-        message.payload.extend(map(_encode_joined, payloads) if joined else payloads)
-        for index in range(count if batch.metadata else 1):  # a message with its own metadata is a job to the worker
-            message.job.append(_job_message(batch.header, metadata_of(batch, index)))
-            message.job_count.append(1 if batch.metadata else count)
-        if not consecutive:
+        if is_joined:
+            payloads = map(_encode_joined, payloads)
+        message.payload.extend(payloads)
+        if batch.metadata:  # a message with its own metadata is a job to the worker
+            for index in range(count):
+                message.job.append(_job_message(batch.header, metadata_of(batch, index)))
+                message.job_count.append(1)
+        else:
+            message.job.append(_job_message(batch.header, metadata_of(batch, 0)))
+            message.job_count.append(count)
+        if not encoded_sequences:
             message.sequence.extend(sequences_of(batch.sequences))
         if has_deadlines:
-            message.left_us.extend([0 if batch.remaining is None else max(batch.remaining, 0) // 1000 + 1] * count)
+            left_us = 0  # no deadline, so any real value is sent as one more
+            if batch.remaining is not None:
+                left_us = max(batch.remaining, 0) // 1000 + 1
+            message.left_us.extend([left_us] * count)
         if has_attempts:
             message.attempt.extend(batch.attempts or [1] * count)
         if has_tries:
             message.tries.extend([batch.tries + 1] * count)
         if has_parts:
-            message.place.extend(pb.Place(part=[step.position for step in path_of(item)]) for item in batch.sequences)
+            message.place.extend(pb.Place(part=[step.position for step in path_of(id)]) for id in batch.sequences)
     # Add the ToWorker tag by hand, because nesting the message would copy every payload.
     body = message.SerializeToString()
-    size = len(body) + len(consecutive)
-    tag = _WORK + varint(size)
-    return b"".join(((len(tag) + size).to_bytes(PREFIX_BYTES, "big"), tag, body, consecutive))
+    work_bytes = len(body) + len(encoded_sequences)
+    tag = _WORK + varint(work_bytes)
+    prefix = (len(tag) + work_bytes).to_bytes(PREFIX_BYTES, "big")
+    return b"".join((prefix, tag, body, encoded_sequences))
 
 
 _STAGE_BYTES = 7
-"""`Job.task` is the stage in this many bytes, followed by the fence."""
+"""`Job.task` is the stage in this many bytes, followed by the fence. A worker returns it unread with its progress."""
 
 _SEQUENCE = pb.Work.SEQUENCE_FIELD_NUMBER
 _WORK = varint(pb.ToWorker.WORK_FIELD_NUMBER << 3 | 2)
 
 
 def _job_message(header: Header, metadata: Metadata) -> pb.Job:
-    stage = header.stage + metadata.first_stage
+    stage = header.stage + metadata.first_stage  # in the whole route of a task that was sent from its middle
     return pb.Job(
         client=header.job.client,
         number=header.job.number,
@@ -131,7 +146,7 @@ def _job_message(header: Header, metadata: Metadata) -> pb.Job:
         session=header.session,
         stage=header.stage,
         stream=header.early,
-        header=[text for pair in metadata.headers.items() for text in pair],
+        header=list(chain.from_iterable(metadata.headers.items())),
         caller=header.caller,
         id=metadata.id,
         id_offset=metadata.id_offset,
@@ -175,7 +190,9 @@ def encode_answer(number: int, result: RequestResult) -> bytes:
         pb.Change(kind=change.kind, key=change.key, value=change.value, version=_version(change.version))
         for change in result.changes
     ]
-    version = None if result.version is None else _version(result.version)
+    version = None
+    if result.version is not None:
+        version = _version(result.version)
     message = pb.Answer(number=number, value=result.values, count=result.total, version=version, change=changes)
     return _framed(pb.ToWorker(answer=message))
 
@@ -186,7 +203,8 @@ def encode_refusal(number: int, error: PalmError) -> bytes:
 
 
 def _version(version: tuple[int, int]) -> pb.Version:
-    return pb.Version(epoch=version[0], number=version[1])
+    epoch, number = version
+    return pb.Version(epoch=epoch, number=number)
 
 
 # -- decoding by the instance -----------------------------------------------------------------------------------------
@@ -213,25 +231,28 @@ def decode_outcomes(buffer: bytearray, shared: bytes = b"") -> list[Outcome]:
     kinds = message.outcome[:]
     if len(outcomes) != len(kinds):
         raise BadFrame(f"a worker process wrote {len(outcomes)} payloads and {len(kinds)} outcomes")
-    if any(kinds):
-        return [_decode_outcome(*pair) for pair in zip(kinds, message.payload, strict=True)]
+    if any(kinds):  # `pb.RESULT` is zero, and a result is its payload
+        return list(map(_decode_outcome, kinds, message.payload))
     return outcomes
 
 
 def _pop_frames(buffer: bytearray) -> list[bytes]:
     bodies: list[bytes] = []
-    data, begin = bytes(buffer), PREFIX_BYTES
-    while begin <= len(data):
-        end = begin + _length(data, begin - PREFIX_BYTES)[0]
-        if end > len(data):
+    data = bytes(buffer)
+    frame_start = 0
+    while frame_start + PREFIX_BYTES <= len(data):
+        (body_bytes,) = _unpack_length(data, frame_start)
+        body_start = frame_start + PREFIX_BYTES
+        frame_end = body_start + body_bytes
+        if frame_end > len(data):  # the rest of this frame has not arrived
             break
-        bodies.append(data[begin:end])
-        begin = end + PREFIX_BYTES
-    del buffer[: begin - PREFIX_BYTES]
+        bodies.append(data[body_start:frame_end])
+        frame_start = frame_end
+    del buffer[:frame_start]
     return bodies
 
 
-_length = Struct(">I").unpack_from
+_unpack_length = Struct(">I").unpack_from
 
 
 def _decode_message(body: bytes) -> WorkerMessage:
@@ -255,15 +276,18 @@ def _decode_message(body: bytes) -> WorkerMessage:
             return _decode_request(message.ask)
         case "yielded":
             yielded = message.yielded
-            result = (yielded.output, yielded.result) if yielded.HasField("output") else yielded.result
-            return Yielded(MessageRef(yielded.message.work, yielded.message.index), yielded.index, result)
+            source = MessageRef(yielded.message.work, yielded.message.index)
+            if yielded.HasField("output"):
+                return Yielded(source, yielded.index, (yielded.output, yielded.result))
+            return Yielded(source, yielded.index, yielded.result)
         case "progress" if len(message.progress.value) <= MAX_PROGRESS_BYTES:
             task = message.progress.task
-            return Progress(task[_STAGE_BYTES:], int.from_bytes(task[:_STAGE_BYTES]), message.progress.value)
+            stage = int.from_bytes(task[:_STAGE_BYTES])
+            fence = task[_STAGE_BYTES:]
+            return Progress(fence, stage, message.progress.value)
         case "finished":
-            return Finished(
-                message.finished.work, decode_outcomes(bytearray(), message.finished.ended), message.finished.took_ns
-            )
+            finished = message.finished
+            return Finished(finished.work, decode_outcomes(bytearray(), finished.ended), finished.took_ns)
     raise BadFrame("a worker process sent a message that this release does not know")
 
 
@@ -272,6 +296,12 @@ def _decode_request(request: pb.Ask) -> FunctionRequest:
         op = RequestKind(request.op)
     except ValueError as error:
         raise BadFrame("a worker process requested an operation that this release does not know") from error
+    message = None
+    if request.HasField("message"):
+        message = MessageRef(request.message.work, request.message.index)
+    header_names = request.header[::2]
+    header_values = request.header[1::2]
+    # A time of zero is unset. `expected` and `affinity` can be set and empty.
     return FunctionRequest(
         request.number,
         op,
@@ -280,11 +310,11 @@ def _decode_request(request: pb.Ask) -> FunctionRequest:
         request.session,
         request.timeout_us / 1e6 or None,
         (request.after.epoch, request.after.number),
-        MessageRef(request.message.work, request.message.index) if request.HasField("message") else None,
+        message,
         request.expected if request.HasField("expected") else None,
         request.ttl_ms / 1e3 or None,
         request.session_ttl_ms / 1e3 or None,
-        dict(zip(request.header[::2], request.header[1::2], strict=False)) or None,
+        dict(zip(header_names, header_values, strict=False)) or None,
         request.affinity if request.HasField("affinity") else None,
     )
 
@@ -302,15 +332,16 @@ def _decode_outcome(kind: int, payload: bytes) -> Outcome:
     try:
         if kind == pb.SEVERAL:
             results = pb.Results.FromString(payload)
-            named = list(zip(results.output, results.result, strict=True)) if results.output else list(results.result)
-            return CallResults(named)
+            if results.output:
+                return CallResults(list(zip(results.output, results.result, strict=True)))
+            return CallResults(list(results.result))
         failure = pb.Failure.FromString(payload)
         nested = _decode_nested_error(failure)
     except (DecodeError, ValueError) as error:
         raise BadFrame("a worker process sent an outcome that cannot be read") from error
-    delay_s = (
-        min(failure.retry_delay_us / 1e6, errors.MAX_RETRY_DELAY_S) if failure.HasField("retry_delay_us") else None
-    )
+    delay_s = None
+    if failure.HasField("retry_delay_us"):
+        delay_s = min(failure.retry_delay_us / 1e6, errors.MAX_RETRY_DELAY_S)
     return Threw(failure.kind, failure.text, failure.traceback, failure.may_retry, nested, delay_s)
 
 
@@ -358,6 +389,7 @@ def _decode_description(message: pb.Offers) -> ServerDescription:
         "outputs": {outputs.function: tuple(outputs.name) for outputs in message.outputs},
         "max_payload_bytes": message.max_payload_bytes,
     }
+    # Protobuf cannot tell an unset field from an empty one, so both leave the server's default.
     specified = {name: value for name, value in attributes.items() if value}
     return ServerDescription(message.kind or "RegisteredServer", message.name, functions, specified)
 
@@ -387,13 +419,19 @@ def encode_finished(work: int, outcomes: Sequence[bytes | None | Native], took_n
 
 def encode_outcomes(outcomes: Sequence[bytes | None | Native]) -> bytes:
     """Encode the outcomes of one call, which may cover several messages."""
-    [*_, last] = outcomes
-    if type(last) is bytes and len(outcomes) == 1:
-        return _result_prefix(len(last)) + last + _RESULT
-    kinds = [pb.RESULT if type(outcome) is bytes else pb.NONE if outcome is None else pb.NATIVE for outcome in outcomes]
-    payloads = [
-        outcome if isinstance(outcome, bytes) else b"" if outcome is None else outcome.data for outcome in outcomes
-    ]
+    first = outcomes[0]
+    if type(first) is bytes and len(outcomes) == 1:  # the usual case is encoded by hand, which is faster
+        return _result_prefix(len(first)) + first + _RESULT
+    # Start with the usual outcome, a result, and then correct the others.
+    kinds = [pb.RESULT] * len(outcomes)
+    payloads: list[Any] = list(outcomes)
+    for index, outcome in enumerate(outcomes):
+        if outcome is None:
+            kinds[index] = pb.NONE
+            payloads[index] = b""
+        elif type(outcome) is Native:
+            kinds[index] = pb.NATIVE
+            payloads[index] = outcome.data
     return _framed(pb.Ended(payload=payloads, outcome=kinds))
 
 
