@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import lru_cache, reduce
+from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
@@ -27,7 +27,8 @@ from palm.payloads.pydantic.codec import wants_pydantic
 
 ColumnType: TypeAlias = "str | list[ColumnType] | dict[str, ColumnType] | None"
 
-NAIVE_TIMESTAMP, UTC_TIMESTAMP = "timestamp[us]", "timestamp[us, tz=UTC]"
+NAIVE_TIMESTAMP = "timestamp[us]"
+UTC_TIMESTAMP = "timestamp[us, tz=UTC]"
 MIXED = "mixed"
 """The type of a column whose values have different types."""
 
@@ -60,14 +61,18 @@ class Field(NamedTuple):
 
 def kind_of(column_type: ColumnType) -> str:
     """Return the name of a scalar type without its suffix, or "" for any other type."""
-    return column_type.partition("[")[0] if isinstance(column_type, str) else ""
+    if not isinstance(column_type, str):
+        return ""
+    return column_type.partition("[")[0]
 
 
 def map_of(key: ColumnType, value: ColumnType) -> str:
     """Return the type of a map. If the type of its values is unknown, it is any JSON."""
     if value in (None, MIXED, "json"):
         return "json"
-    return "json" + msgspec.json.encode(["int64" if key == "int64" else "string", value]).decode()
+    if key != "int64":  # JSON has turned any other key into a string
+        key = "string"
+    return "json" + msgspec.json.encode([key, value]).decode()
 
 
 def map_members(column_type: ColumnType) -> list[ColumnType]:
@@ -84,10 +89,16 @@ def scalars_in(column_type: ColumnType) -> set[str]:
     """Return the names of all scalar types in a type."""
     if members := map_members(column_type):
         return {"json", *scalars_in(members[1])}
-    if column_type is None or isinstance(column_type, str):
-        return {column_type} if column_type else set()
-    parts = column_type.values() if isinstance(column_type, dict) else column_type
-    return {name for member in parts for name in scalars_in(member)}
+    if not column_type:
+        return set()
+    if isinstance(column_type, str):
+        return {column_type}
+    if isinstance(column_type, dict):
+        column_type = list(column_type.values())
+    scalars: set[str] = set()
+    for member in column_type:
+        scalars |= scalars_in(member)
+    return scalars
 
 
 def with_base64(column_type: ColumnType) -> ColumnType:
@@ -126,51 +137,81 @@ def fields_of_hint(hint: Any) -> dict[str, Field]:
 
 def type_of_values(values: Sequence[Any]) -> ColumnType:
     """Return the common type of Python values, as they are encoded without a type hint."""
-    classes = dict.fromkeys(map(type, values))
+    classes = dict.fromkeys(map(type, values))  # not a set, whose order would change that of a row's columns
     common: ColumnType = None
     for cls in classes:
-        group: Any = values if len(classes) == 1 else [value for value in values if type(value) is cls]
-        found: ColumnType
-        if issubclass(cls, dict):
-            names = {name: None for row in group for name in row if isinstance(name, str)}
-            is_record = len(names) <= _MAX_COLUMNS
-            found = {name: type_of_values([row.get(name) for row in group]) for name in names} if is_record else MIXED
-        elif cls is list:
-            found = [type_of_values(list(chain.from_iterable(group)))]
-        elif cls.__name__ == "datetime":
-            found = UTC_TIMESTAMP if group[0].tzinfo else NAIVE_TIMESTAMP
-        else:
-            found = _BY_CLASS_NAME.get(cls.__name__) or type_of_hint(cls)
-        common = common_type(common, found)
+        instances = values
+        if len(classes) > 1:
+            instances = [value for value in values if type(value) is cls]
+        common = common_type(common, _type_of_instances(cls, instances))
     return common
+
+
+def _type_of_instances(cls: type, instances: Sequence[Any]) -> ColumnType:
+    if issubclass(cls, dict):
+        return _type_of_rows(instances)
+    if cls is list:
+        items = list(chain.from_iterable(instances))
+        return [type_of_values(items)]
+    if cls.__name__ == "datetime":
+        return UTC_TIMESTAMP if instances[0].tzinfo else NAIVE_TIMESTAMP
+    return _BY_CLASS_NAME.get(cls.__name__) or type_of_hint(cls)
+
+
+def _type_of_rows(rows: Sequence[dict[Any, Any]]) -> ColumnType:
+    names = {name: None for row in rows for name in row if isinstance(name, str)}  # an ordered set
+    if len(names) > _MAX_COLUMNS:
+        return MIXED
+    columns = {}
+    for name in names:
+        columns[name] = type_of_values([row.get(name) for row in rows])
+    return columns
 
 
 def common_type(first: ColumnType, second: ColumnType) -> ColumnType:
     """Return the type of a column that has values of both types."""
-    if first is None or second is None or first == second:
-        return second if first is None else first
+    if first is None:
+        return second
+    if second is None or first == second:
+        return first
     if isinstance(first, dict) and isinstance(second, dict):
         names = first | second
-        merged = {name: common_type(first.get(name), second.get(name)) for name in names}
-        return merged if len(names) <= max(_MAX_COLUMNS, len(first), len(second)) else MIXED
+        if len(names) > max(_MAX_COLUMNS, len(first), len(second)):  # a wide row is a row, unless it keeps growing
+            return MIXED
+        return {name: common_type(first.get(name), second.get(name)) for name in names}
     if isinstance(first, list) and isinstance(second, list):
         return [common_type(first[0], second[0])]
-    if kind_of(first) == kind_of(second) in ("timestamp", "json", "int64"):
-        return kind_of(first)
-    by_kind = {kind_of(first): first, kind_of(second): second}
-    by_kind.pop("int64", None)
-    return by_kind.popitem()[1] if by_kind.keys() in ({"double"}, {"decimal"}) else MIXED
+    return _common_scalar_type(first, second)
+
+
+def _common_scalar_type(first: ColumnType, second: ColumnType) -> ColumnType:
+    first_kind = kind_of(first)
+    second_kind = kind_of(second)
+    if first_kind == second_kind and first_kind in ("timestamp", "json", "int64"):
+        return first_kind  # without the details in which they differ
+    # A kind with fractions can also hold integers.
+    if second_kind in ("double", "decimal") and first_kind in ("int64", second_kind):
+        return second
+    if first_kind in ("double", "decimal") and second_kind == "int64":
+        return first
+    return MIXED
 
 
 def override_type(inherited: ColumnType, declared: ColumnType) -> ColumnType:
     """Return the `declared` type, with its unknown parts taken from the `inherited` type."""
+    if declared is None:
+        return inherited
     if isinstance(inherited, dict) and isinstance(declared, dict):
         return {name: override_type(inherited.get(name), column) for name, column in declared.items()}
     if isinstance(inherited, list) and isinstance(declared, list):
         return [override_type(inherited[0], declared[0])]
-    has_details = declared in ("timestamp", "decimal", "int64") and declared == kind_of(inherited)
-    is_refined = has_details or declared == "json" and bool(isinstance(inherited, dict) or map_members(inherited))
-    return inherited if declared is None or is_refined else declared
+    # A type hint cannot give details such as a time zone or a scale, but the inherited type may have them.
+    if declared in ("timestamp", "decimal", "int64") and declared == kind_of(inherited):
+        return inherited
+    # Likewise, a plain `dict` says nothing about its members.
+    if declared == "json" and (isinstance(inherited, dict) or map_members(inherited)):
+        return inherited
+    return declared
 
 
 class _HintReader:
@@ -184,24 +225,38 @@ class _HintReader:
         self.fields: dict[str, Field] = {}
         self._is_payload = is_payload
         self._binary = "binary"
+        """The type of `bytes` in the class that is being read."""
 
     def read_outermost(self, hint: Any) -> Field:
         with suppress(NameError):  # the hints of a value's class need not be resolvable
-            self._binary = "binary[utf8]" if wants_pydantic(hint) else "binary"
+            if wants_pydantic(hint):  # by default, pydantic writes bytes as text
+                self._binary = "binary[utf8]"
         return self.read(hint, 0)
 
     def read(self, hint: Any, depth: int) -> Field:
         with suppress(TypeError, NameError):  # msgspec rejects some unions that pydantic accepts
             return self._field(inspect.type_info(hint), depth)
-        return Field(None, type(None) in getattr(hint, "__args__", ()))
+        is_nullable = type(None) in getattr(hint, "__args__", ())
+        return Field(None, is_nullable)
 
     def _field(self, info: Any, depth: int) -> Field:
+        """Translate msgspec's description of a type."""
         if isinstance(info, inspect.Metadata):
             return self._field(info.type, depth)
-        if not isinstance(info, inspect.UnionType):
-            return Field(self._type(info, depth) if depth < _MAX_DEPTH else None)
-        common = reduce(common_type, (self._field(member, depth).type for member in info.types))
-        return Field(None if common == MIXED and (self._is_payload or not depth) else common, info.includes_none)
+        if isinstance(info, inspect.UnionType):
+            return self._union_field(info, depth)
+        if depth >= _MAX_DEPTH:
+            return Field(None)
+        return Field(self._type(info, depth))
+
+    def _union_field(self, info: inspect.UnionType, depth: int) -> Field:
+        common: ColumnType = None
+        for member in info.types:
+            common = common_type(common, self._field(member, depth).type)
+        # Only a part of a result is reported as mixed. Elsewhere, such a union says nothing about the type.
+        if common == MIXED and (self._is_payload or depth == 0):
+            common = None
+        return Field(common, info.includes_none)
 
     def _type(self, info: Any, depth: int) -> ColumnType:
         if isinstance(info, inspect.BytesType | inspect.ByteArrayType):
@@ -210,39 +265,48 @@ class _HintReader:
             return [self._field(info.item_type, depth + 1).type]
         if isinstance(info, inspect.DictType):
             return map_of(self._field(info.key_type, depth + 1).type, self._field(info.value_type, depth + 1).type)
-        if isinstance(info, inspect.TupleType):
+        if isinstance(info, inspect.TupleType):  # a struct whose names are the positions
             return {str(index): self._field(item, depth + 1).type for index, item in enumerate(info.item_types)}
         if isinstance(info, inspect.EnumType | inspect.LiteralType):
             choices = getattr(info, "values", None) or info.cls  # type: ignore[union-attr]  # an enum has no values
             return type_of_values([choice.value if isinstance(choice, Enum) else choice for choice in choices])
         if isinstance(info, inspect.CustomType):
-            is_model = hasattr(info.cls, "model_fields")
-            return self._model(info.cls, depth) if is_model else _BY_CLASS_NAME.get(info.cls.__name__)
-        if hasattr(info, "fields"):
-            fields = {
-                field.encode_name: self._field(field.type, depth + 1)._replace(has_default=not field.required)
-                for field in info.fields
-            }
+            if hasattr(info.cls, "model_fields"):
+                return self._pydantic_model(info.cls, depth)
+            return _BY_CLASS_NAME.get(info.cls.__name__)
+        if hasattr(info, "fields"):  # a dataclass, Struct, TypedDict or named tuple
+            fields = {}
+            for member in info.fields:
+                field = self._field(member.type, depth + 1)
+                fields[member.encode_name] = field._replace(has_default=not member.required)
             return self._struct(fields, depth)
         return _BY_MSGSPEC_TYPE.get(type(info))
 
-    def _model(self, model: Any, depth: int) -> Any:
+    def _pydantic_model(self, model: Any, depth: int) -> ColumnType:
         if model.__pydantic_root_model__:
-            return self.read(model.model_fields["root"].annotation, depth).type
+            root_type: ColumnType = self.read(model.model_fields["root"].annotation, depth).type
+            return root_type
+        # Each model chooses how its own bytes are encoded, separately for reading and for writing.
+        option = "val_json_bytes" if self._is_payload else "ser_json_bytes"
+        encoding = model.model_config.get(option, "utf8")
         outer_binary = self._binary
-        encoding = model.model_config.get("val_json_bytes" if self._is_payload else "ser_json_bytes", "utf8")
         self._binary = "binary" if encoding == "base64" else f"binary[{encoding}]"
         fields = {}
         for name, info in model.model_fields.items():
-            alias = info.validation_alias if self._is_payload else info.serialization_alias
-            field = self.read(info.annotation, depth + 1)._replace(has_default=not info.is_required())
-            if _has_own_conversion(model, name, info, self._is_payload):
-                field = Field(None)
-            elif any(type(item).__name__ == "EncodedBytes" for item in info.metadata):
-                field = field._replace(type="binary")
-            fields[alias if isinstance(alias, str) else name] = field
+            json_name = info.validation_alias if self._is_payload else info.serialization_alias
+            if not isinstance(json_name, str):  # it has no alias, or a choice or path of them
+                json_name = name
+            fields[json_name] = self._pydantic_field(model, name, info, depth + 1)
         self._binary = outer_binary
         return self._struct(fields, depth)
+
+    def _pydantic_field(self, model: Any, name: str, info: Any, depth: int) -> Field:
+        field = self.read(info.annotation, depth)._replace(has_default=not info.is_required())
+        if _has_own_conversion(model, name, info, self._is_payload):  # its JSON need not match its hint
+            return Field(None)
+        if any(type(item).__name__ == "EncodedBytes" for item in info.metadata):  # such as `Base64Bytes`
+            return field._replace(type="binary")
+        return field
 
     def _struct(self, fields: dict[str, Field], depth: int) -> ColumnType:
         if depth == 0:
@@ -253,15 +317,23 @@ class _HintReader:
 def _has_own_conversion(model: Any, name: str, info: Any, is_payload: bool) -> bool:
     """Whether a pydantic field has a validator that parses the raw value, or a serializer that replaces the value."""
     decorators = model.__pydantic_decorators__
-    hooks = (
-        [*decorators.field_validators.values(), *decorators.model_validators.values(), *decorators.validators.values()]
-        if is_payload
-        else [*decorators.field_serializers.values(), *decorators.model_serializers.values()]
-    )
-    markers = ("BeforeValidator", "WrapValidator", "PlainValidator", "Json") if is_payload else ("Serializer",)
-    return any(marker in repr([info.metadata, info.annotation]) for marker in markers) or any(
-        hook.info.mode != "after" and {name, "*"} & set(getattr(hook.info, "fields", "*")) for hook in hooks
-    )
+    markers: tuple[str, ...]
+    if is_payload:
+        markers = ("BeforeValidator", "WrapValidator", "PlainValidator", "Json")
+        hook_tables = [decorators.field_validators, decorators.model_validators, decorators.validators]
+    else:
+        markers = ("Serializer",)
+        hook_tables = [decorators.field_serializers, decorators.model_serializers]
+    # A marker may be at any depth of the hint, and the hint's text shows all depths.
+    hint_text = repr([info.metadata, info.annotation])
+    if any(marker in hint_text for marker in markers):
+        return True
+    for hooks in hook_tables:
+        for hook in hooks.values():
+            hooked_fields = getattr(hook.info, "fields", ["*"])  # a model's own hook covers every field
+            if hook.info.mode != "after" and (name in hooked_fields or "*" in hooked_fields):
+                return True
+    return False
 
 
 class FunctionColumns(msgspec.Struct):

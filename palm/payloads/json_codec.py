@@ -12,7 +12,7 @@ import math
 import os
 import re
 from base64 import b64encode
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from typing import Any, Callable, get_origin, get_type_hints
@@ -38,24 +38,34 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     """
     try:
         read = msgspec.json.Decoder(hint, dec_hook=_read_time).decode
-        unsupported = _unsupported_type(info := msgspec.inspect.type_info(hint))
+        info = msgspec.inspect.type_info(hint)
+        unsupported = _unsupported_type(info)
     except TypeError as error:
         raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
     if unsupported is not None:
         raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
-    classes = [part for part in nested_hints(hint, into_records=True) if isinstance(part, type)]
+
+    # Find out once which corrections this hint needs, so that each message pays only for those.
+    parts = list(nested_hints(hint, into_records=True))
+    classes = [part for part in parts if isinstance(part, type)]
     has_bytes = any(kind in _BINARY for kind in classes)
-    schema = msgspec.json.schema(hint, schema_hook=lambda kind: {"type": "string"}) if has_bytes else {}
+    schema = {}
+    if has_bytes:  # the schema says where in a payload they are
+        schema = msgspec.json.schema(hint, schema_hook=lambda kind: {"type": "string"})
     has_times = any(map(time_class, classes))
     has_classes = any(map(_field_names, classes))
-    with_defaults = [kind for kind in classes if _class_defaults(kind)]
+    classes_with_defaults = [kind for kind in classes if _class_defaults(kind)]
     # In the usual case, only the row itself has defaults, and counting its fields shows whether one is missing.
-    is_row = with_defaults == [hint] and all(hint not in nested_hints(item) for item in get_type_hints(hint).values())
-    defaults, count = (_class_defaults(hint), len(_field_names(hint))) if is_row else ({}, 0)
+    is_row = classes_with_defaults == [hint] and not _is_recursive(hint)
+    row_defaults = {}
+    row_field_count = 0
+    if is_row:
+        row_defaults = _class_defaults(hint)
+        row_field_count = len(_field_names(hint))
     # Equality proves nothing about bytes, which need a mark, or about a default that is missing from an instance.
-    can_compare = not has_bytes and (is_row or not with_defaults)
+    can_compare = not has_bytes and (is_row or not classes_with_defaults)
     if role == "key":  # its sets must be sorted
-        can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, nested_hints(hint, into_records=True))])
+        can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, parts)])
     scalar_class = hint if hint in (bool, int) else None
 
     def decode_plainly(payload: bytes) -> Any:
@@ -68,13 +78,16 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         try:
             if has_times and NEEDS_TRUNCATION.search(payload):
                 payload = marks.write_marked(truncate_times(marks.parse_marked(payload), info))
-            value = read(_with_base64(payload, schema) if has_bytes and payload.find(marks.UTF8) >= 0 else payload)
+            if has_bytes and payload.find(marks.UTF8) >= 0:
+                payload = _with_base64(payload, schema)
+            value = read(payload)
         except _DECODE_ERRORS as error:
             raise BadPayload(_describe_error(error)) from None
         if is_row:
-            if len(given := value.__dict__) < count:
-                given.update(defaults | given)
-        elif with_defaults:
+            given = value.__dict__
+            if len(given) < row_field_count:
+                given.update(row_defaults | given)
+        elif classes_with_defaults:
             _set_defaults(value)
         return value
 
@@ -84,7 +97,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         if can_compare:
             try:
                 raw = _write_plain(value)
-                if read(raw) == value and (not is_row or len(value.__dict__) == count):
+                if read(raw) == value and (not is_row or len(value.__dict__) == row_field_count):
                     if has_classes and raw.find(b"null") >= 0:  # NaN may be in a field that the class does not compare
                         check_finite(value)
                     return raw
@@ -96,20 +109,29 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         elif hint in (bool, int) and isinstance(value, int | float) and math.isfinite(value) and value == hint(value):
             value = hint(value)
         raw = _encode_with_checks(value, role)
-        try:
-            read(_with_base64(raw, schema) if has_bytes and marks.UTF8 in raw else raw)
+        try:  # decode it as the receiver will, only to validate it
+            if has_bytes and marks.UTF8 in raw:
+                read(_with_base64(raw, schema))
+            else:
+                read(raw)
         except msgspec.DecodeError as error:
             raise TypeError(_describe_error(error)) from None
         return raw
 
     def decoder_for(payloads: Sequence[bytes]) -> Callable[[bytes], Any]:
         has_text_as_bytes = has_bytes and marks.UTF8 in b"".join(payloads)  # much faster than a search in each
-        return decode if has_times or with_defaults or has_text_as_bytes else read
+        if has_times or classes_with_defaults or has_text_as_bytes:
+            return decode
+        return read
 
-    needs_fixes = has_times or has_bytes or with_defaults
-    return ValueCodec(
-        name, decode if needs_fixes else decode_plainly, _flat_encoder(hint, encode) or encode, decoder_for
-    )
+    fastest_encode = _flat_encoder(hint, encode) or encode
+    if has_times or has_bytes or classes_with_defaults:
+        return ValueCodec(name, decode, fastest_encode, decoder_for)
+    return ValueCodec(name, decode_plainly, fastest_encode, decoder_for)
+
+
+def _is_recursive(kind: Any) -> bool:
+    return any(kind in nested_hints(field_hint) for field_hint in get_type_hints(kind).values())
 
 
 _FLAT_ENCODER = """
@@ -133,14 +155,25 @@ def _flat_encoder(hint: Any, encode_any: Callable[[Any], bytes]) -> Callable[[An
     """
     if not (isinstance(hint, type) and is_dataclass(hint)) or hasattr(hint, "__post_init__"):
         return None
-    names, hints = _field_names(hint), get_type_hints(hint, include_extras=True)
-    if not names or any(hints[name] not in (bool, int, float, str) or name.startswith("_") for name in names):
+    names = _field_names(hint)
+    hints = get_type_hints(hint, include_extras=True)
+    if not names:
         return None
-    variables = {f"field_{index}": name for index, name in enumerate(names)}
-    checks = [f"type({variable}) is {hints[name].__name__}" for variable, name in variables.items()]
-    checks += [f"isfinite({variable})" for variable, name in variables.items() if hints[name] is float]
-    assignments = "; ".join(f"{variable} = row.{name}" for variable, name in variables.items())
-    source = _FLAT_ENCODER.format(assignments=assignments, checks=" and ".join(checks), arguments=", ".join(variables))
+    variables = []
+    assignments = []
+    checks = []
+    for index, name in enumerate(names):
+        if hints[name] not in (bool, int, float, str) or name.startswith("_"):
+            return None
+        variable = f"field_{index}"  # the field's own name could hide one that the template uses
+        variables.append(variable)
+        assignments.append(f"{variable} = row.{name}")
+        checks.append(f"type({variable}) is {hints[name].__name__}")
+        if hints[name] is float:
+            checks.append(f"isfinite({variable})")
+    source = _FLAT_ENCODER.format(
+        assignments="; ".join(assignments), checks=" and ".join(checks), arguments=", ".join(variables)
+    )
     scope: dict[str, Any] = {"hint": hint, "write": _write_plain, "isfinite": math.isfinite, "encode_any": encode_any}
     scope["Row"] = msgspec.defstruct("Row", names, gc=False)
     exec(source, scope)
@@ -196,12 +229,16 @@ def _prepare(value: Any, role: Role) -> Any:
         items = [_prepare(item, role) for item in value]
         return sorted(items, key=lambda item: (len(raw := _ENCODER.encode(item)), raw))
     if isinstance(value, list | tuple | set | frozenset):
-        return value if _SCALARS.issuperset(map(type, value)) else [_prepare(item, role) for item in value]
+        if _SCALARS.issuperset(map(type, value)):
+            return value
+        return [_prepare(item, role) for item in value]
     if isinstance(value, _BINARY) and value:
         return msgspec.Raw(b'"%b"%b' % (b64encode(value), marks.BASE64))
     if time_class(kind):
         return exact_time(value) or value
-    return msgspec.Raw(model_encoder(kind, role)(value)) if is_model(value) else value
+    if is_model(value):
+        return msgspec.Raw(model_encoder(kind, role)(value))
+    return value
 
 
 def _prepare_object(value: Any, names: tuple[str, ...], role: Role) -> Any:
@@ -224,8 +261,10 @@ def _to_encodable(value: Any) -> Any:
 
     The supported values are subclasses of numbers, strings and times, numpy scalars, arrays and tensors.
     """
-    if isinstance(value, float | int):
-        return float(value) if isinstance(value, float) else int(value)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, int):
+        return int(value)
     if isinstance(value, str):
         return str.__str__(value)  # `str(value)` may return the subclass again
     if kind := time_class(value.__class__):
@@ -282,8 +321,10 @@ def _field_names(kind: Any) -> tuple[str, ...]:
 @lru_cache(maxsize=256)
 def _class_defaults(kind: Any) -> dict[str, Any]:
     """Return the defaults that a dataclass keeps as class attributes."""
-    declared = fields(kind) if is_dataclass(kind) else ()
-    return {field.name: field.default for field in declared if getattr(kind, field.name, declared) is field.default}
+    if not is_dataclass(kind):
+        return {}
+    absent = object()
+    return {field.name: field.default for field in fields(kind) if getattr(kind, field.name, absent) is field.default}
 
 
 def _set_defaults(value: Any) -> None:
@@ -296,8 +337,11 @@ def _set_defaults(value: Any) -> None:
         kind: Any = type(value)
         for name, default in _class_defaults(kind).items():
             vars(value).setdefault(name, default)
-        if isinstance(value, list | tuple | set | frozenset | dict):
-            children = value.values() if isinstance(value, dict) else value
+        children: Iterable[Any]
+        if isinstance(value, dict):
+            children = value.values()
+        elif isinstance(value, list | tuple | set | frozenset):
+            children = value
         else:
             children = [getattr(value, name, None) for name in _field_names(kind)]
         pending += [child for child in children if type(child) not in _SCALARS]
@@ -306,14 +350,19 @@ def _set_defaults(value: Any) -> None:
 def _read_time(kind: Any, value: Any) -> Any:
     """Decode the simulator's `date` and `datetime`, and pandas' `Timestamp` and `Timedelta`."""
     time = msgspec.convert(value, time_class(kind))
-    return time if kind.__module__ == "datetime" else kind(value if hasattr(time, "tzinfo") else time)
+    if kind.__module__ == "datetime":
+        return time
+    if hasattr(time, "tzinfo"):  # a `Timestamp` parses the text itself, and so keeps its nanoseconds
+        return kind(value)
+    return kind(time)
 
 
 def _unsupported_type(info: Any) -> Any:
     """Search the type described by `info` for a nested type that JSON cannot represent. Return that nested type, or
     None if there is none.
     """
-    pending, seen = [info], set[int]()
+    pending = [info]
+    seen = set[int]()
     while pending:
         node = pending.pop()
         if isinstance(node, msgspec.inspect.CustomType):
