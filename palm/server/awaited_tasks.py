@@ -156,7 +156,7 @@ def _only_waiter_of(future: Any) -> Any:
 
 def _calls_in(task: Any, function: Any) -> list[Any]:
     """Return the calls of this coroutine function in which a task is waiting."""
-    calls = [one for one in suspended_in(task) if getattr(one, "cr_code", None) is function.__code__]
+    calls = [call for call in suspended_in(task) if getattr(call, "cr_code", None) is function.__code__]
     return [call for call in calls if call.cr_await is not None]
 
 

@@ -4,11 +4,15 @@ Values are combined in rounds. Each round reduces many groups of up to `FAN_IN` 
 thousands of messages need only a few round trips to the process that runs the reduce function. Because the reduce
 function is associative, the result is the same as if the values were combined one at a time, as in
 `palm.core.reduction.folding`.
+
+Neither class here calls the function. Their user asks for `rows()`, has each row reduced, and passes the results in the
+same order to `record_results`, until there are no more rows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Generic, TypeVar
 
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
@@ -44,25 +48,37 @@ class ListFolds(Generic[K]):
         """Return the groups of values to pass to the reduce function in the next round, or an empty list when the
         reduction is finished.
         """
-        return [row for values in self._lists.values() for row in _rows(values) if len(row) > 1]
+        rows = []
+        for values in self._lists.values():
+            for row in _cut_into_rows(values):
+                if len(row) > 1:  # a single value is its own result
+                    rows.append(row)
+        return rows
 
     def record_results(self, results: Sequence[object]) -> None:
         """Record one result for each group of values that `rows()` last returned. A result of any type other than
         `bytes` means that the reduce function failed for that group.
         """
-        outcomes = iter(results)
+        next_results = iter(results)
         for key, values in list(self._lists.items()):
-            folded = [next(outcomes) if len(row) > 1 else row[0] for row in _rows(values)]
-            succeeded = [result for result in folded if isinstance(result, bytes)]
-            if len(succeeded) == len(folded):
-                self._lists[key] = succeeded
-            else:
-                self.failed[key] = next(result for result in folded if not isinstance(result, bytes))
+            reduced = []
+            errors = []
+            # Continue after an error, so that the next list starts at its own results.
+            for row in _cut_into_rows(values):
+                result = next(next_results) if len(row) > 1 else row[0]
+                if isinstance(result, bytes):
+                    reduced.append(result)
+                else:
+                    errors.append(result)
+            if errors:
+                self.failed[key] = errors[0]
                 del self._lists[key]
+            else:
+                self._lists[key] = reduced
 
 
-def _rows(values: Sequence[bytes]) -> list[Row]:
-    return [tuple(values[i : i + FAN_IN]) for i in range(0, len(values), FAN_IN)]
+def _cut_into_rows(values: Sequence[bytes]) -> list[Row]:
+    return [tuple(values[start : start + FAN_IN]) for start in range(0, len(values), FAN_IN)]
 
 
 class TreeFold:
@@ -84,83 +100,102 @@ class TreeFold:
         """
         self._every = every
         self._limit_bytes = limit_bytes
-        self._failed = failed
+        self._encode_failure = failed
         self._groups = [
-            [PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values))]
+            [PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size_bytes(values))]
             for sequence, values in messages
         ]
         """The partial results so far. Those in each inner list are combined into one in this round."""
 
     @property
     def partials(self) -> list[PartialResult]:
-        return [partial for group in self._groups for partial in group]
+        return list(chain.from_iterable(self._groups))
 
     def rows(self) -> list[Row]:
         """Return the groups of values to pass to the reduce function in the next round, or an empty list when the
         reduction is finished.
         """
         while self._form_groups():
-            rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
+            rows = []
+            for group in self._groups:
+                for row in _rows_by_key(group).values():
+                    if len(row) > 1:  # a single value is its own result
+                        rows.append(row)
             if rows:
                 return rows
-            self.record_results([])  # the grouped partial results have no key in common
+            # The grouped partial results have no key in common, so merging them needs no call.
+            self.record_results([])
         return []
 
     def record_results(self, results: Sequence[object]) -> None:
         """Record one result for each group of values that `rows()` last returned. A result of any type other than
         `bytes` means that the reduce function failed for that group.
         """
-        outcomes = iter(results)
-        self._groups = [group if len(group) == 1 else [self._merge(group, outcomes)] for group in self._groups]
+        next_results = iter(results)
+        for index, group in enumerate(self._groups):
+            if len(group) > 1:
+                self._groups[index] = [self._merge(group, next_results)]
 
-    def _merge(self, group: Sequence[PartialResult], outcomes: Iterator[object]) -> PartialResult:
-        merged = PartialResult(group[0].first, sum(partial.count for partial in group))
-        firsts: dict[Key, int] = {}
-        for partial in reversed(group):
-            firsts.update(zip(partial.values, partial.firsts, strict=True))
+    def _merge(self, group: Sequence[PartialResult], next_results: Iterator[object]) -> PartialResult:
+        """Merge a group into one partial result, taking one of `next_results` for each row that was reduced."""
+        message_count = sum(partial.count for partial in group)
+        merged = PartialResult(group[0].first, message_count)
+        first_sequences: dict[Key, int] = {}
+        for partial in reversed(group):  # backwards, so that each key keeps its earliest message and error
+            first_sequences.update(zip(partial.values, partial.firsts, strict=True))
             merged.failed |= partial.failed
-        for key, row in _by_key(group).items():
-            result = next(outcomes) if len(row) > 1 else row[0]
+        for key, row in _rows_by_key(group).items():
+            result = next(next_results) if len(row) > 1 else row[0]
             if not isinstance(result, bytes):
-                result = merged.failed[key] = self._failed(merged.first, key, result)
+                result = self._encode_failure(merged.first, key, result)
+                merged.failed[key] = result
             merged.values[key] = result
-            merged.firsts.append(firsts[key])
-        merged.size_bytes = _size(merged.values)
+            merged.firsts.append(first_sequences[key])
+        merged.size_bytes = _size_bytes(merged.values)
         return merged
 
     def _form_groups(self) -> bool:
         """Group adjacent partial results for the next round. Return False if no more of them can be combined."""
         groups: list[list[PartialResult]] = []
-        size = keys = 0
-        for [partial] in self._groups:
-            size, keys = size + partial.size_bytes, keys + len(partial.values)
-            if groups and size <= self._limit_bytes and keys <= MAX_KEYS and self._can_extend(groups[-1], partial):
+        # The totals of the last group. They assume the worst case, in which its members share no key.
+        size_bytes = 0
+        key_count = 0
+        for [partial] in self._groups:  # the previous round has merged each group into one
+            size_bytes += partial.size_bytes
+            key_count += len(partial.values)
+            fits = size_bytes <= self._limit_bytes and key_count <= MAX_KEYS
+            if groups and fits and self._can_extend(groups[-1], partial):
                 groups[-1].append(partial)
             else:
                 groups.append([partial])
-                size, keys = partial.size_bytes, len(partial.values)
-        self._groups, before = groups, len(self._groups)
-        return len(groups) < before
+                size_bytes = partial.size_bytes
+                key_count = len(partial.values)
+        has_combined = len(groups) < len(self._groups)
+        self._groups = groups
+        return has_combined
 
     def _can_extend(self, group: Sequence[PartialResult], partial: PartialResult) -> bool:
-        return (
-            len(group) < FAN_IN
-            and group[-1].first + group[-1].count == partial.first
-            and not (self._every and partial.first % self._every == 0)
-            and partial.first + partial.count - group[0].first <= MAX_SPAN
-        )
+        if len(group) >= FAN_IN:
+            return False
+        if group[-1].first + group[-1].count != partial.first:  # the function need not be commutative
+            return False
+        if self._every and partial.first % self._every == 0:  # `every` begins a new result here
+            return False
+        return partial.first + partial.count - group[0].first <= MAX_SPAN
 
 
-def _by_key(group: Sequence[PartialResult]) -> dict[Key, Row]:
+def _rows_by_key(group: Sequence[PartialResult]) -> dict[Key, Row]:
     """Return the values of each key. A key that has failed gets only its error, so that nothing is called for it."""
     rows: dict[Key, list[bytes]] = {}
     for partial in group:
         for key, value in partial.values.items():
             rows.setdefault(key, []).append(value)
     for partial in group:
-        rows.update((key, [error]) for key, error in partial.failed.items())
+        for key, error in partial.failed.items():
+            rows[key] = [error]
     return {key: tuple(row) for key, row in rows.items()}
 
 
-def _size(values: Mapping[Key, bytes]) -> int:
+def _size_bytes(values: Mapping[Key, bytes]) -> int:
+    """Estimate the encoded size of a table, with an allowance for the other fields of each entry."""
     return sum(len(key) + len(value) + 16 for key, value in values.items())

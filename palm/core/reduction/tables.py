@@ -53,14 +53,17 @@ class Table:
 
     @classmethod
     def of(cls, entries: Sequence[FoldEntry]) -> Table:
-        identities = [entry.identity for entry in entries if entry.identity is not None]
-        return cls(
-            [entry.key for entry in entries],
-            [entry.value for entry in entries],
-            [entry.first for entry in entries],
-            [entry.failed for entry in entries],
-            identities if len(identities) == len(entries) else None,
+        table = cls(
+            keys=[entry.key for entry in entries],
+            values=[entry.value for entry in entries],
+            firsts=[entry.first for entry in entries],
+            failed=[entry.failed for entry in entries],
+            identities=None,
         )
+        identities = [entry.identity for entry in entries if entry.identity is not None]
+        if len(identities) == len(entries):  # otherwise an older release has handled some of the entries
+            table.identities = identities
+        return table
 
     @classmethod
     def concatenate(cls, tables: Iterable[Table]) -> Table:
@@ -93,40 +96,50 @@ class Table:
 
     def compress(self, selectors: list[bool]) -> Table:
         """Return the entries whose selector is true."""
+        identities = None
+        if self.identities is not None:
+            identities = list(compress(self.identities, selectors))
         return Table(
             list(compress(self.keys, selectors)),
             list(compress(self.values, selectors)),
             list(compress(self.firsts, selectors)),
             list(compress(self.failed, selectors)),
-            None if self.identities is None else list(compress(self.identities, selectors)),
+            identities,
         )
 
     def __getitem__(self, part: slice) -> Table:
-        identities = None if self.identities is None else self.identities[part]
+        identities = None
+        if self.identities is not None:
+            identities = self.identities[part]
         return Table(self.keys[part], self.values[part], self.firsts[part], self.failed[part], identities)
 
     def partition_numbers(self) -> list[int]:
         """Return the partition of each entry, by a hash of its key that is the same in every process."""
-        names: Sequence[Any] = self.groups()
-        if names is not self.keys:
-            names = [name.encode() if isinstance(name, str) else name for name in names]
-        return [checksum % PARTITIONS for checksum in map(crc32, names)]
+        groups: Sequence[Any] = self.groups()
+        has_identities = groups is not self.keys
+        if has_identities:  # they are strings, and `crc32` needs bytes
+            groups = [group.encode() if isinstance(group, str) else group for group in groups]
+        return [checksum % PARTITIONS for checksum in map(crc32, groups)]
 
     def partition(self, numbers: list[int]) -> list[Table]:
         """Split the table into `PARTITIONS` tables, given the result of `partition_numbers`."""
         if self.identities is None or any(self.identities) or any(self.failed):
             return list(map(Table.of, scatter(self, numbers)))
-        columns = [scatter(column, numbers) for column in (self.keys, self.values, self.firsts)]
-        return [
-            Table(keys, values, firsts, [False] * len(keys), [""] * len(keys))
-            for keys, values, firsts in zip(*columns, strict=True)
-        ]
+        # Usually the last two columns have only their defaults, and no object has to be created for each entry.
+        key_lists = scatter(self.keys, numbers)
+        value_lists = scatter(self.values, numbers)
+        first_lists = scatter(self.firsts, numbers)
+        partitions = []
+        for keys, values, firsts in zip(key_lists, value_lists, first_lists, strict=True):
+            partitions.append(Table(keys, values, firsts, failed=[False] * len(keys), identities=[""] * len(keys)))
+        return partitions
 
     def delivery_order(self, *, has_ranks: bool = False) -> list[int]:
         """Return the indices of the entries, sorted by the first message with their key, and then by key."""
-        first_at, key_at = self.firsts.__getitem__, self.keys.__getitem__
+        first_at = self.firsts.__getitem__
+        key_at = self.keys.__getitem__
         by_first = sorted(range(len(self.keys)), key=first_at)
-        if has_ranks:
+        if has_ranks:  # ranks are distinct, so there are no ties to break
             return by_first
         order: list[int] = []
         for _, indices in groupby(by_first, first_at):
@@ -136,9 +149,11 @@ class Table:
 
 def scatter(column: Iterable[Any], numbers: list[int]) -> list[list[Any]]:
     """Append each item to the list with the corresponding number, without a loop in Python."""
-    lists: list[list[Any]] = [[] for _ in range(PARTITIONS)]
-    deque(map(list.append, map(lists.__getitem__, numbers), column), maxlen=0)
-    return lists
+    partitions: list[list[Any]] = [[] for _ in range(PARTITIONS)]
+    destinations = map(partitions.__getitem__, numbers)
+    appends = map(list.append, destinations, column)
+    deque(appends, maxlen=0)  # runs the iterator to its end, and keeps nothing
+    return partitions
 
 
 class TableCodec(NamedTuple):
