@@ -48,11 +48,15 @@ def source_of(source: Any) -> Source:
 
 def sinks_of(into: Any) -> list[Sink]:
     """Return a list of the sinks in the argument `into`. Raises TypeError if one of them is not a sink."""
-    sinks = [] if into is None else list(into) if isinstance(into, list | tuple) else [into]
+    if into is None:
+        return []
+    sinks = list(into) if isinstance(into, list | tuple) else [into]
     for sink in sinks:
-        if isinstance(sink, Connector) and type(sink).write_in is not Connector.write_in:
+        writes_in_journal = isinstance(sink, Connector) and type(sink).write_in is not Connector.write_in
+        if writes_in_journal:  # it need not have `write`
             continue
-        if not callable(getattr(sink, "write", None)) or hasattr(sink, "fileno"):
+        is_open_file = hasattr(sink, "fileno")  # its `write` cannot take an `Output`
+        if is_open_file or not callable(getattr(sink, "write", None)):
             raise TypeError(
                 f"into is {sink!r:.80}: use palm.Files(path), palm.Table(name), or an object with write(output)"
             )
@@ -62,44 +66,68 @@ def sinks_of(into: Any) -> list[Sink]:
 
 def hooks_of(source_or_sink: object) -> Connector:
     """Return the object itself if it is a `Connector`, and otherwise one whose `open` and other hooks do nothing."""
-    return source_or_sink if isinstance(source_or_sink, Connector) else Connector()
+    if isinstance(source_or_sink, Connector):
+        return source_or_sink
+    return Connector()
 
 
 def description_of(connector: object) -> str:
+    """Return the text by which a job notices that its source or one of its sinks has changed between runs."""
     describe = getattr(connector, "describe", None)
-    return escape_for_storage(str(describe()) if callable(describe) else type(connector).__name__)
+    if callable(describe):
+        return escape_for_storage(str(describe()))
+    return escape_for_storage(type(connector).__name__)
 
 
 def batch_of(records: Any, position: Any, source: str) -> RecordBatch | None:
-    """Check and convert the value that a source's `read` has returned."""
+    """Check and convert the value that a source's `read` has returned when it was called with `position`."""
     if records is None:
         return None
+    batch = records
     if not isinstance(records, Batch):
-        pairs = list(records.items() if isinstance(records, dict) else records)
-        if not all(isinstance(pair, tuple | list) and len(pair) == 2 for pair in pairs):
-            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
-        last = pairs[-1][0] if pairs else position
-        records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
+        batch = _batch_of_pairs(records, position, source)
+    ids = None
+    max_id_bytes = 0
     try:
         # Round-trip the position through JSON, so that it has the same types as after a restart.
-        position = json.loads(json.dumps(records.position, allow_nan=False))
-        ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
-        max_id_bytes = max((len(id.encode()) for id in ids or ()), default=0)
+        next_position = json.loads(json.dumps(batch.position, allow_nan=False))
+        if batch.ids is not None:
+            ids = [id if type(id) is str else _id_text(id) for id in batch.ids]
+            max_id_bytes = max(map(len, map(str.encode, ids)), default=0)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
-    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
+    if ids is not None and (len(ids) != len(batch.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
         raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
-    if isinstance(records, RecordBatch):
-        return RecordBatch(records.payloads, position, ids, records.records, records.partitions, records.source_id)
-    return RecordBatch(records.payloads, position, ids)
+    if isinstance(batch, RecordBatch):
+        return RecordBatch(batch.payloads, next_position, ids, batch.records, batch.partitions, batch.source_id)
+    return RecordBatch(batch.payloads, next_position, ids)
+
+
+def _batch_of_pairs(records: Any, position: Any, source: str) -> Batch:
+    """Convert a dict or `(id, payload)` pairs. The position of such a source is the last id that it has returned."""
+    if isinstance(records, dict):
+        records = records.items()
+    pairs = list(records)
+    for pair in pairs:
+        if not isinstance(pair, tuple | list) or len(pair) != 2:
+            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
+    ids = [id for id, _ in pairs]
+    payloads = [payload for _, payload in pairs]
+    if ids:
+        position = ids[-1]
+    return Batch(payloads, _text_if_bytes(position), ids)
 
 
 def _text_if_bytes(id: Any) -> Any:
-    return id.decode(errors="backslashreplace") if isinstance(id, bytes) else id
+    if isinstance(id, bytes):  # as from Redis; JSON has no bytes
+        return id.decode(errors="backslashreplace")
+    return id
 
 
 def _id_text(id: Any) -> str:
-    return str(_text_if_bytes(id)) if isinstance(id, str | bytes) else json.dumps(id, separators=(",", ":"))
+    if isinstance(id, str | bytes):
+        return str(_text_if_bytes(id))
+    return json.dumps(id, separators=(",", ":"))
 
 
 def _check_blocking(connector: object, *methods: str) -> None:
@@ -117,22 +145,31 @@ class SequenceSource(Connector):
         self._items = items
 
     def describe(self) -> str:
+        """Identify the items by a digest. Journals store this text, so the same items must always give the same one."""
         count = len(self._items)
-        step = -(-count // (MAX_HASHED_RECORDS if type(self._items) in (list, tuple) else MAX_HASHED_LAZY_RECORDS))
-        digest = blake2b(digest_size=8)
         if isinstance(self._items, range):
             return repr(self._items)
-        for start in range(0, count, BATCH_RECORDS * step or 1):
-            digest.update(pack(_encoded(self._slice(start, start + BATCH_RECORDS * step, step))))
-        digest.update(pack(_encoded(self._slice(max(0, count - 1), count))))
+        max_hashed = MAX_HASHED_LAZY_RECORDS
+        if type(self._items) in (list, tuple):
+            max_hashed = MAX_HASHED_RECORDS
+        step = max(1, (count + max_hashed - 1) // max_hashed)
+        items_per_batch = BATCH_RECORDS * step
+        digest = blake2b(digest_size=8)
+        for start in range(0, count, items_per_batch):
+            sample = self._slice(start, start + items_per_batch, step)
+            digest.update(pack(_encoded(sample)))
+        last_item = self._slice(max(0, count - 1), count)  # the steps may have skipped it
+        digest.update(pack(_encoded(last_item)))
         return f"a sequence of {count} items with digest {digest.hexdigest()}"
 
     def read(self, position: int | None) -> Batch | None:
         start = position or 0
         if start >= len(self._items):
             return None
-        [first] = _encoded(self._slice(start, start + 1))
-        items = self._slice(start, start + min(BATCH_RECORDS, 1 + BATCH_BYTES // (len(first) or 1)))
+        # Estimate from the first item how many fit in a batch.
+        [first_payload] = _encoded(self._slice(start, start + 1))
+        count = min(BATCH_RECORDS, 1 + BATCH_BYTES // max(1, len(first_payload)))
+        items = self._slice(start, start + count)
         return Batch(items, start + len(items))
 
     def ack(self, position: int) -> None:
@@ -141,8 +178,10 @@ class SequenceSource(Connector):
     def _slice(self, start: int, stop: int, step: int = 1) -> Sequence[Any]:
         if type(self._items) in (list, tuple, range):
             return self._items[start:stop:step]
+        # Other classes, such as a PyTorch dataset, may not accept a slice.
         return [self._items[index] for index in range(start, min(stop, len(self._items)), step)]
 
 
 def _encoded(items: Sequence[Any]) -> list[bytes]:
-    return list(map(remove_marks, encode_payloads(items, PAYLOAD_CEILING_BYTES)[0]))
+    payloads, _, _ = encode_payloads(items, PAYLOAD_CEILING_BYTES)
+    return list(map(remove_marks, payloads))

@@ -27,7 +27,8 @@ from palm.wire.source_record import Record
 pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
-BYTES, VALUE = "-", "v"
+BYTES = "-"
+VALUE = "v"
 """The one-character codes that mark a stored payload as raw bytes or as an encoded value. The type code of a string
 payload is its `StringForm`, which says whether the string is plain text or JSON.
 """
@@ -76,28 +77,27 @@ class Chunk(NamedTuple):
     def inputs(self, sequences: Sequence[int]) -> Inputs:
         """Return the chunk's messages that have the given sequence numbers, which must be in ascending order."""
         forms = self.type_codes.replace(VALUE, StringForm.OTHER)
-        forms = forms if forms.strip(StringForm.OTHER) else ""
+        if not forms.strip(StringForm.OTHER):  # no payload is a string, so the sender has none to convert
+            forms = ""
         if len(sequences) == len(self.payloads):
             return Inputs(self.sequences, self.ids, self.payloads, forms, self.records)
         indexes = [sequence - self.start for sequence in sequences]
-        return Inputs(
-            sequences,
-            select_ids(self.ids, self.start, sequences),
-            [self.payloads[i] for i in indexes],
-            forms and "".join(forms[i] for i in indexes),
-            select_records(self.records, sequences),
-        )
+        ids = select_ids(self.ids, self.start, sequences)
+        payloads = [self.payloads[index] for index in indexes]
+        if forms:
+            forms = "".join(forms[index] for index in indexes)
+        return Inputs(sequences, ids, payloads, forms, select_records(self.records, sequences))
 
     def value(self, sequence: int) -> Any:
         """Decode a message's payload back to the original string or JSON value. Other payloads stay bytes."""
-        payload, type_code = (
-            self.payloads[sequence - self.start],
-            self.type_codes and self.type_codes[sequence - self.start],
-        )
-        if type_code in ("", BYTES):
+        index = sequence - self.start
+        payload = self.payloads[index]
+        if not self.type_codes or self.type_codes[index] == BYTES:
             return payload
         try:
-            return payload.decode() if type_code == StringForm.TEXT else msgspec.json.decode(payload)
+            if self.type_codes[index] == StringForm.TEXT:
+                return payload.decode()
+            return msgspec.json.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
             return payload
 
@@ -119,15 +119,21 @@ def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequ
 
 def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
     """Read the stored chunk of inputs that contains the message with the given sequence number."""
-    [(start, ids, data)] = tx.execute(
+    [(start, packed_ids, data)] = tx.execute(
         "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
         [job, sequence],
     )
     type_codes, payloads = unpack(data)
-    numbered = NumberedIds(prefix, range(start, start + len(payloads)))
-    rows = tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start])
-    records = msgspec.msgpack.decode(rows[0][0], type=dict[int, Record]) if rows else {}
-    return Chunk(start, numbered if ids is None else unpack(ids), payloads, type_codes, records)
+    ids: Sequence[str]
+    if packed_ids is None:  # numbered ids are not stored
+        ids = NumberedIds(prefix, range(start, start + len(payloads)))
+    else:
+        ids = unpack(packed_ids)
+    records: Records = {}
+    if rows := tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start]):
+        [(packed_records,)] = rows
+        records = msgspec.msgpack.decode(packed_records, type=dict[int, Record])
+    return Chunk(start, ids, payloads, type_codes, records)
 
 
 def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
@@ -135,10 +141,10 @@ def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | lis
     retried, the results of the retry replace its earlier results.
     """
     results: dict[int, bytes | list[bytes]] = {}
-    for (data,) in tx.execute(
-        "SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start]
-    ):
-        results.update(zip(*unpack(data), strict=True))
+    rows = tx.execute("SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start])
+    for (data,) in rows:  # one for each commit in which messages of the chunk succeeded
+        sequences, endings = unpack(data)
+        results.update(zip(sequences, endings, strict=True))
     return results
 
 
@@ -146,26 +152,28 @@ def load_unfinished(tx: Transaction, job: int, sequences: range) -> list[int]:
     """Return the sequence numbers of a chunk of inputs that have neither results nor a failure."""
     query = "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?"
     failures = tx.execute(query, [job, sequences.start, sequences.stop])
-    ended = {*load_results(tx, job, sequences.start), *(sequence for (sequence,) in failures)}
-    return [sequence for sequence in sequences if sequence not in ended]
+    finished = {sequence for (sequence,) in failures}
+    finished.update(load_results(tx, job, sequences.start))
+    return [sequence for sequence in sequences if sequence not in finished]
 
 
 def load_identified_results(
     tx: Transaction, job: int, prefix: str, sequences: set[int]
 ) -> dict[int, list[tuple[str, bytes]]]:
     """Read the results of some messages with their ids, as a sink gets them. Pruned messages are left out."""
-    found: dict[int, list[tuple[str, bytes]]] = {}
-    for sequence in sorted(sequences):
-        is_stored = "SELECT 1 FROM palm_inputs WHERE job = ? AND start <= ? AND stop > ?"
-        if sequence not in found and tx.execute(is_stored, [job, sequence, sequence]):
-            chunk = load_chunk(tx, job, prefix, sequence)
-            for number, ending in load_results(tx, job, chunk.start).items():
-                if number in sequences:
-                    results = results_of(ending)
-                    found[number] = list(
-                        zip(result_ids(chunk.ids[number - chunk.start], len(results)), results, strict=True)
-                    )
-    return found
+    identified: dict[int, list[tuple[str, bytes]]] = {}
+    for wanted in sorted(sequences):
+        if wanted in identified:  # it is in the same chunk as an earlier message
+            continue
+        if not tx.execute("SELECT 1 FROM palm_inputs WHERE job = ? AND start <= ? AND stop > ?", [job, wanted, wanted]):
+            continue
+        chunk = load_chunk(tx, job, prefix, wanted)
+        for sequence, ending in load_results(tx, job, chunk.start).items():
+            if sequence in sequences:
+                results = results_of(ending)
+                ids = result_ids(chunk.ids[sequence - chunk.start], len(results))
+                identified[sequence] = list(zip(ids, results, strict=True))
+    return identified
 
 
 def id_prefix(name: str, token: str) -> str:
@@ -174,7 +182,10 @@ def id_prefix(name: str, token: str) -> str:
 
 
 def result_ids(message_id: str, count: int) -> list[str]:
-    return [message_id] if count == 1 else [f"{message_id}/{index}" for index in range(count)]
+    """Return the ids of a message's results. An only result has the id of its message."""
+    if count == 1:
+        return [message_id]
+    return [f"{message_id}/{index}" for index in range(count)]
 
 
 def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes], str, dict[int, str]]:
@@ -183,33 +194,44 @@ def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes
     Returns the payloads, a string with one type code per payload, and a dict that maps the index of each unsendable
     record to the reason.
     """
+    # Files and Kafka supply bytes, which need no Python code for each record.
     if set(map(type, values)) <= {bytes} and max(map(len, values), default=0) <= limit_bytes:
         return list(values), BYTES * len(values), {}
-    payloads, type_codes, reasons = [], [], {}
+    payloads = []
+    type_codes = []
+    reasons = {}
     for index, value in enumerate(values):
-        payload, type_code = b"", BYTES
+        # An unsendable record gets a payload too, so that the indexes stay aligned.
+        payload = b""
+        type_code = BYTES
         if isinstance(value, Unreadable):
-            payload, reasons[index] = value.raw[:limit_bytes], value.reason
+            payload = value.raw[:limit_bytes]
+            reasons[index] = value.reason
         elif type(value) is Snapshot and len(value.payload) <= limit_bytes:
             _, payload, type_code = value
         else:
-            value = value.payload if type(value) is Snapshot else value
+            if type(value) is Snapshot:  # it is too large, and `encoded_payload` words the error
+                value = value.payload
             try:
                 payload = encoded_payload(value, limit_bytes, "the record")
             except (TypeError, PayloadTooLarge) as error:
                 reasons[index] = str(error)
             else:
-                form = form_of_value(value, payload)
-                type_code = BYTES if isinstance(value, bytes) else VALUE if form is StringForm.OTHER else form
+                if not isinstance(value, bytes):
+                    form = form_of_value(value, payload)
+                    type_code = VALUE if form is StringForm.OTHER else form
         payloads.append(payload)
         type_codes.append(type_code)
     return payloads, "".join(type_codes), reasons
 
 
 def results_of(ending: Ending | list[bytes]) -> Sequence[bytes]:
+    """Return a message's results, of which a failed message has none. Several come from the journal as a list."""
     if isinstance(ending, bytes):
         return (ending,)
-    return () if isinstance(ending, PalmError) else ending
+    if isinstance(ending, PalmError):
+        return ()
+    return ending
 
 
 def pack_error(error: PalmError) -> bytes:
@@ -217,15 +239,15 @@ def pack_error(error: PalmError) -> bytes:
 
     Pickle is avoided because anyone who can write to the database could then run code in the processes that read it.
     """
-    error_class = next(
-        error_class for error_class in type(error).__mro__ if getattr(errors, error_class.__name__, None) is error_class
-    )
-    attributes = {
-        name: escape_for_storage(value) if isinstance(value, str) else value
-        for name, value in vars(error).items()
-        if isinstance(value, str | int | float)
-    }
-    return pack((error_class.__name__, escape_for_storage(str(error)), attributes))
+    # The reader looks the class up in `palm.errors`, so any other class is stored as its nearest base from there.
+    public_class = next(base for base in type(error).__mro__ if getattr(errors, base.__name__, None) is base)
+    attributes: dict[str, str | float] = {}
+    for name, value in vars(error).items():
+        if isinstance(value, str):
+            attributes[name] = escape_for_storage(value)
+        elif isinstance(value, int | float):
+            attributes[name] = value
+    return pack((public_class.__name__, escape_for_storage(str(error)), attributes))
 
 
 def unpack_error(data: bytes) -> PalmError:
@@ -236,7 +258,9 @@ def ledger_column_for(error: PalmError) -> str:
     """Return the name of the counter column in `palm_jobs` that counts messages with this error."""
     if isinstance(error, DeadlineExpired):
         return "expired"
-    return "dead_lettered" if isinstance(error, DeadLettered) else "failed"
+    if isinstance(error, DeadLettered):
+        return "dead_lettered"
+    return "failed"
 
 
 def escape_for_storage(text: str) -> str:

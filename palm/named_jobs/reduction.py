@@ -14,7 +14,7 @@ leaves out their keys.
 from __future__ import annotations
 
 from functools import partial
-from typing import Sequence
+from typing import Sequence, TypeVar
 
 import msgspec
 
@@ -35,7 +35,32 @@ from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unfinished import ReducedMessages
 from palm.ports.journal import Transaction
 
+Outcome = TypeVar("Outcome", bytes, PalmError)
+
 _HISTORY_KEY = (0, b"")
+
+
+class _NewOutcomes:
+    """The outcomes of a pass for the keys that no earlier run has committed."""
+
+    def __init__(self, segment: Segment, committed_keys: set[ResultKey]) -> None:
+        self.keys: list[ResultKey | None] = []
+        """The key of each outcome. It is None for one that belongs to no single key."""
+        self.succeeded_keys: list[ResultKey] = []
+        self.results: list[bytes] = []
+        self.errors: list[PalmError] = []
+        self.has_keyless_error = False
+        self.form = segment.form
+        for key, ending in zip(segment.emitted_keys, segment.emitted, strict=True):
+            if key in committed_keys:
+                continue
+            self.keys.append(key)
+            if isinstance(ending, PalmError):
+                self.errors.append(ending)
+                self.has_keyless_error |= key is None
+            elif key is not None:
+                self.succeeded_keys.append(key)
+                self.results += results_of(ending)
 
 
 class ReductionSender:
@@ -65,84 +90,107 @@ class ReductionSender:
         self._open_messages.postponed = self._history.failed_messages
 
     def run(self, options: SendOptions) -> None:
-        inputs = self._input_queue.next_inputs()
+        next_inputs = self._input_queue.next_inputs
+        inputs = next_inputs()
         if inputs is None:
             return
+        # A message ends on its own only if it fails. The others end with the pass.
         failures: dict[int, Ending] = {}
-        segment = Segment(
-            self._client, self._route, options, inputs, self._input_queue.next_inputs, reduced=ReducedMessages()
-        )
+        segment = Segment(self._client, self._route, options, inputs, next_inputs, reduced=ReducedMessages())
         segment.run(lambda _, sequences, endings: failures.update(zip(sequences, endings, strict=True)))
 
         retried = self._open_messages.retrying.keys() - failures.keys()
-        written = set(self._history.kept)
-        for messages, keys in self._history.counted:
-            if retried.isdisjoint(messages):
+        committed_keys = set(self._history.kept)
+        for counted_messages, counted_keys in self._history.counted:
+            if retried.isdisjoint(counted_messages):
                 continue
             if self._has_groups or not self._has_one_reduction:  # a key does not stand for the same values in a retry
                 self._refuse_retry(failures, "the totals from an earlier run already include some of them")
                 return
-            if others := retried - messages:  # these do belong in the totals of those keys
-                self._postpone(others)
+            if other_messages := retried - counted_messages:  # these do belong in the totals of those keys
+                self._postpone(other_messages)
                 return
-            written |= keys
+            committed_keys |= counted_keys
 
-        emitted = zip(segment.emitted_keys, segment.emitted, strict=True)
-        new = [(key, ending) for key, ending in emitted if key not in written]
-        errors = [(key, ending) for key, ending in new if isinstance(ending, PalmError)]
-        kept = [(key, ending) for key, ending in new if key is not None and not isinstance(ending, PalmError)]
-        results = [result for _, ending in kept for result in results_of(ending)]
-        prefix = f"{self._job.prefix}reduced.{self._journal.commits}"
-        failed_results = [(f"{prefix}.failed.{index}", error) for index, (_, error) in enumerate(errors)]
-
-        # A failure without a key has spoilt many results. Groups would begin elsewhere without the failed messages.
-        would_regroup = bool(failures) and self._has_groups
-        if errors and (not kept or would_regroup or any(key is None for key, _ in errors)):
-            self._outcome_queue.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, failed_results)))
-            if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
-                self._threads.late_error = errors[0][1]
-                return
-            self._outcome_queue.flush()
-            raise errors[0][1]
-        if retried and self._would_replace([key for key, _ in new], results):
+        outcomes = _NewOutcomes(segment, committed_keys)
+        if outcomes.errors and not self._can_keep_results(outcomes, failures):
+            self._fail_pass(outcomes)
+        elif retried and self._would_replace(outcomes.keys, outcomes.results):
             self._refuse_retry(failures, "their totals could replace those of the other messages in a keyed sink")
-            return
+        else:
+            self._commit_pass(outcomes, failures)
 
-        history = self._next_history([key for key, _ in kept], failures, has_ended=not errors)
-        endings = failures if errors else dict.fromkeys(self._open_messages.retrying, ()) | failures
-        chunks = {} if errors else {start: len(chunk.ids) for start, chunk in self._open_messages.chunks.items()}
+    def _can_keep_results(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> bool:
+        """Whether the results of some keys can be committed although other keys have failed."""
+        if outcomes.has_keyless_error:  # it has spoilt many results
+            return False
+        if failures and self._has_groups:  # without the failed messages, the next run's groups would begin elsewhere
+            return False
+        return bool(outcomes.succeeded_keys)
+
+    def _fail_pass(self, outcomes: _NewOutcomes) -> None:
+        """Store only the errors, and end the run with the first."""
+        errors = _with_ids(outcomes.errors, f"{self._id_prefix()}.failed")
+        self._outcome_queue.record(Progress(write=lambda tx: save_failed_results(tx, self._job.id, errors)))
+        if self._history.kept or self._job.ledger.delivered:  # the sinks may have yet to write those results
+            self._threads.late_error = outcomes.errors[0]
+            return
+        self._outcome_queue.flush()
+        raise outcomes.errors[0]
+
+    def _commit_pass(self, outcomes: _NewOutcomes, failures: dict[int, Ending]) -> None:
+        """Commit the results. The messages finish with them, unless a key has failed and needs them again."""
+        has_ended = not outcomes.errors
+        prefix = self._id_prefix()
+        results = _with_ids(outcomes.results, prefix)
+        errors = _with_ids(outcomes.errors, f"{prefix}.failed")
+        history = self._next_history(outcomes.succeeded_keys, failures, has_ended=has_ended)
+        endings = failures
+        finished_chunks = []
+        if has_ended:
+            # A retried message is in no open chunk, so it needs an ending of its own, without results.
+            endings = dict.fromkeys(self._open_messages.retrying, ()) | failures
+            for start, chunk in self._open_messages.chunks.items():
+                finished_chunks.append(range(start, start + len(chunk.ids)))
 
         def write(tx: Transaction) -> None:
-            save_failed_results(tx, self._job.id, failed_results)
+            save_failed_results(tx, self._job.id, errors)
             self._states.save(tx, [(*_HISTORY_KEY, history)])
-            for start, count in chunks.items():
-                self._close_chunk(tx, range(start, start + count), failures)
+            for sequences in finished_chunks:
+                self._close_chunk(tx, sequences, failures)
 
-        named_results = [(f"{prefix}.{index}", result) for index, result in enumerate(results)]
-        self._outcome_queue.record(Progress(list(endings), list(endings.values()), named_results, segment.form, write))
+        self._outcome_queue.record(Progress(list(endings), list(endings.values()), results, outcomes.form, write))
         self._outcome_queue.flush()
-        if errors:
-            self._threads.late_error = errors[0][1]
-        else:
-            with self._threads.changed:
-                self._open_messages.chunks.clear()
-            self._outcome_queue.record(Progress())  # the commit lets the reader acknowledge the source
+        if not has_ended:
+            self._threads.late_error = outcomes.errors[0]
+            return
+        with self._threads.changed:
+            self._open_messages.chunks.clear()
+        self._outcome_queue.record(Progress())  # the commit lets the reader acknowledge the source
+
+    def _id_prefix(self) -> str:
+        """Return the start of the ids of this pass's results. The commit's number tells passes apart."""
+        return f"{self._job.prefix}reduced.{self._journal.commits}"
 
     def _close_chunk(self, tx: Transaction, sequences: range, failures: dict[int, Ending]) -> None:
         """Store a chunk's unfinished messages as delivered. A `Progress` would need memory for all chunks at once."""
-        job, start = self._job.id, sequences.start
-        delivered = [sequence for sequence in load_unfinished(tx, job, sequences) if sequence not in failures]
-        row = [job, start, self._journal.commits + 1, pack((delivered, [()] * len(delivered)))]
+        job_id = self._job.id
+        delivered = [sequence for sequence in load_unfinished(tx, job_id, sequences) if sequence not in failures]
+        no_results = [()] * len(delivered)
+        this_commit = self._journal.commits + 1
+        row = [job_id, sequences.start, this_commit, pack((delivered, no_results))]
         tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", row)
-        tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [job, start])
-        tx.execute("UPDATE palm_jobs SET delivered = delivered + ? WHERE id = ?", [len(delivered), job])
+        tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [job_id, sequences.start])
+        tx.execute("UPDATE palm_jobs SET delivered = delivered + ? WHERE id = ?", [len(delivered), job_id])
 
     # -- the history --------------------------------------------------------------------------------------------------
 
     def _load_history(self, tx: Transaction) -> ReductionHistory:
         if stored := self._states.get(tx, _HISTORY_KEY):
             return msgspec.msgpack.decode(stored, type=ReductionHistory)
-        return ReductionHistory(None if self._job.ledger.delivered else set())  # releases up to 0.6.0 store no keys
+        if self._job.ledger.delivered:  # releases up to 0.6.0 store no keys
+            return ReductionHistory(earlier_keys=None)
+        return ReductionHistory(earlier_keys=set())
 
     def _next_history(self, keys: list[ResultKey], failures: dict[int, Ending], *, has_ended: bool) -> bytes | None:
         """Return the encoded history once the results for `keys` are committed, or None if no run will need it."""
@@ -151,10 +199,14 @@ class ReductionSender:
         if has_ended and not failed_messages and not history.counted:
             return None
         kept = history.kept.union(keys)
-        counted = [*history.counted, (set(failures), history.kept)] if failures and history.kept else history.counted
+        counted = list(history.counted)
+        if failures and history.kept:  # these messages succeeded in the run that committed those keys
+            counted.append((set(failures), history.kept))
         if not has_ended:
             return pack(ReductionHistory(history.earlier_keys, kept, failed_messages, counted))
-        earlier_keys = None if history.earlier_keys is None else history.earlier_keys.union(key for _, key in kept)
+        earlier_keys = history.earlier_keys
+        if earlier_keys is not None:
+            earlier_keys = earlier_keys.union(key for _, key in kept)
         return pack(ReductionHistory(earlier_keys, counted=counted))
 
     # -- retries ------------------------------------------------------------------------------------------------------
@@ -164,13 +216,18 @@ class ReductionSender:
         if not self._job.ledger.delivered:
             return False
         earlier_keys = self._history.earlier_keys
-        # `finish` can drop a key, and a second reduction has other keys than the first.
-        shows_all_keys = self._has_one_reduction and not any(
-            stage.function in instance.finishes for stage, instance in zip(self._route, self._instances, strict=True)
-        )
-        if shows_all_keys and earlier_keys is not None and earlier_keys.isdisjoint(key[1] for key in keys if key):
-            return False
+        if earlier_keys is not None and self._reports_all_keys():
+            new_keys = (key for _, key in filter(None, keys))
+            if earlier_keys.isdisjoint(new_keys):
+                return False
         return any(self._journal.retry(partial(hooks_of(sink).replaces_by_key, results)) for sink in self._sinks)
+
+    def _reports_all_keys(self) -> bool:
+        """Whether the results have the key of every total to which a message has contributed."""
+        for stage, instance in zip(self._route, self._instances, strict=True):
+            if stage.function in instance.finishes:  # `finish` can drop a key
+                return False
+        return self._has_one_reduction  # a second reduction has other keys than the first
 
     def _postpone(self, messages: set[int]) -> None:
         """Discard this pass. The runner starts another without these messages, and then one for them."""
@@ -189,3 +246,7 @@ class ReductionSender:
         self._outcome_queue.record(
             Progress(sequences, endings, write=lambda tx: save_failed_results(tx, self._job.id, []))
         )
+
+
+def _with_ids(outcomes: list[Outcome], prefix: str) -> list[tuple[str, Outcome]]:
+    return [(f"{prefix}.{index}", outcome) for index, outcome in enumerate(outcomes)]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import base64
 import math
 import re
-from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import chain
+from itertools import chain, product
 from types import GenericAlias
 from typing import Any, Callable, Mapping
 from uuid import UUID
@@ -56,9 +55,12 @@ def decode_result(payload: bytes, form: StringForm, types: ColumnType = None) ->
     """
     try:
         if form is not StringForm.TEXT or payload.startswith(b"{"):
+            # The first two decoders run Python code for each number, so they are used only if they may be needed.
             if types and TRAILING_ZERO.search(payload):
                 return _with_floats(_decode_decimals(payload), types)
-            return (decode_exactly if has_long_number(payload) else msgspec.json.decode)(payload)
+            if has_long_number(payload):
+                return decode_exactly(payload)
+            return msgspec.json.decode(payload)
     except (ValueError, RecursionError):
         pass
     try:
@@ -74,7 +76,9 @@ def has_long_number(text: bytes) -> bool:
 
 def as_text(value: Any) -> str | None:
     """Return a string or None unchanged, and any other value as JSON."""
-    return value if value is None or isinstance(value, str) else encode_exactly(value).decode()
+    if value is None or isinstance(value, str):
+        return value
+    return encode_exactly(value).decode()
 
 
 def fits_float(number: Decimal | int) -> bool:
@@ -88,8 +92,9 @@ def is_printed_float(text: str) -> bool:
     A large number with a few decimals can be one by chance, so it counts only with an exponent.
     """
     number = Decimal(text)
-    is_rounded_float = Decimal(f"{float(number):.{len(number.as_tuple().digits) - 1}e}") == number
-    return is_rounded_float and (number.adjusted() < 13 or "e" in text.lower())
+    digit_count = len(number.as_tuple().digits)
+    nearest_float = Decimal(f"{float(number):.{digit_count - 1}e}")  # printed with as many digits
+    return nearest_float == number and (number.adjusted() < 13 or "e" in text.lower())
 
 
 def typed_value(value: Any, column_type: ColumnType) -> Any:
@@ -99,18 +104,22 @@ def typed_value(value: Any, column_type: ColumnType) -> Any:
     the value of a source's column.
     """
     if isinstance(value, dict) and (members := map_members(column_type)):
-        return {key: typed_value(item, members[1]) for key, item in value.items()}
+        _, item_type = members
+        return {key: typed_value(item, item_type) for key, item in value.items()}
     if isinstance(column_type, str):
+        # A parser for the full type, such as `binary[hex]`, comes before the one for its kind.
         parse = _PARSERS.get((column_type, type(value))) or _PARSERS.get((kind_of(column_type), type(value)))
+        if parse is None:
+            return value
         try:
-            return parse(value) if parse else value
+            return parse(value)
         except (ValueError, ArithmeticError, KeyError):
             return value
     if isinstance(column_type, list) and isinstance(value, list):
         return [typed_value(item, _type_of_item(item, column_type)) for item in value]
     if isinstance(column_type, dict) and isinstance(value, dict):
         return {name: typed_value(item, column_type.get(name)) for name, item in value.items()}
-    if isinstance(column_type, dict) and isinstance(value, list) and len(value) == len(column_type):
+    if isinstance(column_type, dict) and isinstance(value, list) and len(value) == len(column_type):  # a tuple
         return list(map(typed_value, value, column_type.values()))
     return value
 
@@ -120,33 +129,56 @@ def typed_result(result: Any, payload: bytes, types: ColumnType) -> Any:
     value = typed_value(result, types)
     if not isinstance(result, list) or marks.BASE64 not in payload:
         return value
-    are_bytes = [marks.mark_of(item) == marks.BASE64 for item in marks.parse_marked(payload)]
-    return [typed_value(item, "binary") if is_bytes else item for item, is_bytes in zip(value, are_bytes, strict=True)]
+    items = []
+    for item, marked_item in zip(value, marks.parse_marked(payload), strict=True):
+        if marks.mark_of(marked_item) == marks.BASE64:
+            item = typed_value(item, "binary")
+        items.append(item)
+    return items
 
 
 def typed_column(values: list[Any], column_type: ColumnType) -> list[Any]:
     """Like `typed_value` for each value, but without running Python code for each if they are plain scalars."""
     classes = set(map(type, values)) - {type(None)}
-    if classes == {list} and isinstance(column_type, list | None):
-        items = list(chain.from_iterable(filter(None, values)))
-        item_type = column_type[0] if column_type else None
-        if item_type in (None, "double", "int64") and set(map(type, items)) <= {_PLAIN_ITEMS[item_type], type(None)}:
-            return values
+    if classes == {list} and _are_plain_lists(values, column_type):
+        return values
     if isinstance(column_type, str | None) and classes.isdisjoint((list, dict)):
-        names = (column_type or "", kind_of(column_type))
-        if not any((name, cls) in _PARSERS for name in names for cls in classes):
+        parser_keys = product((column_type or "", kind_of(column_type)), classes)
+        if _PARSERS.keys().isdisjoint(parser_keys):
             return values
-        if classes == {str} and (cls := _BULK_CLASSES.get(kind_of(column_type))):
-            has_nanoseconds = cls is datetime and count_decimals(msgspec.json.encode(values)) > 6
-            if not has_nanoseconds:
-                with suppress(ValueError):  # msgspec accepts fewer spellings
-                    return list(msgspec.convert(values, GenericAlias(list, cls | None)))
+        if classes == {str} and (parsed := _parse_in_bulk(values, kind_of(column_type))) is not None:
+            return parsed
     return [typed_value(value, column_type) for value in values]
+
+
+def _are_plain_lists(lists: list[list[Any] | None], column_type: ColumnType) -> bool:
+    """Whether the lists have only numbers that need no conversion."""
+    if not isinstance(column_type, list | None):
+        return False
+    item_type = column_type[0] if column_type else None
+    if item_type not in (None, "double", "int64"):
+        return False
+    items = chain.from_iterable(filter(None, lists))
+    return set(map(type, items)) <= {_PLAIN_ITEMS[item_type], type(None)}
+
+
+def _parse_in_bulk(texts: list[str | None], kind: str) -> list[Any] | None:
+    """Have msgspec parse a whole column. Returns None if each value must be parsed separately."""
+    cls = _BULK_CLASSES.get(kind)
+    if cls is None:
+        return None
+    if cls is datetime and count_decimals(msgspec.json.encode(texts)) > 6:  # msgspec would drop the nanoseconds
+        return None
+    try:
+        return list(msgspec.convert(texts, GenericAlias(list, cls | None)))
+    except ValueError:  # msgspec accepts fewer spellings
+        return None
 
 
 def count_decimals(text: bytes) -> int:
     """Return the largest number of digits that follow a dot."""
-    masked, count = text.translate(_ONLY_DIGITS_AS_ZEROS), 0
+    masked = text.translate(_ONLY_DIGITS_AS_ZEROS)
+    count = 0
     while b"." + b"0" * (count + 1) in masked:
         count += 1
     return count
@@ -174,7 +206,7 @@ def json_value(value: Any, target: ColumnType) -> Any:
     """Prepare a Python value for msgspec's encoder, so that a function that expects the type `target` can decode it."""
     if isinstance(value, list | dict):
         return _convert_items(json_value, value, target)
-    if isinstance(value, bytes) and target == "binary[utf8]":
+    if isinstance(value, bytes) and target == "binary[utf8]":  # the mark tells the server that this is base64 instead
         return msgspec.Raw(msgspec.json.encode(value) + marks.BASE64)
     if isinstance(value, bytes) and target == "binary[hex]":
         return value.hex()
@@ -182,7 +214,9 @@ def json_value(value: Any, target: ColumnType) -> Any:
         return msgspec.Raw(str(value))  # a JSON number
     if isinstance(value, str) and kind_of(target) in TIME_KINDS and NANOSECONDS.search(value):
         raise AdviceError("has nanoseconds, which Python would drop: declare the field as str")
-    return typed_value(value, "bool[int]") if target == "bool" else value
+    if target == "bool":  # SQLite stores booleans as 0 and 1
+        return typed_value(value, "bool[int]")
+    return value
 
 
 def restore_numbers(result: bytes, payload: bytes, types: ColumnType) -> bytes:
@@ -193,40 +227,58 @@ def restore_numbers(result: bytes, payload: bytes, types: ColumnType) -> bytes:
     the same column, or under a new name if the payload has no other number with the same float. Trailing zeros are
     restored only in the same column.
     """
-    meanings: dict[float, set[Decimal]] = {}
+    # The payload's numbers by the float that the function received. In both trees, a fraction is `Raw` text.
+    numbers_by_float: dict[float, set[Decimal]] = {}
 
     def read_exact(value: Any, column_type: ColumnType) -> Any:
-        """Replace each exact number with a Decimal, and any other scalar with None."""
+        """Replace each exact number with a Decimal, and any other scalar with None. Fill `numbers_by_float`."""
         if isinstance(value, list | dict):
             return _convert_items(read_exact, value, column_type)
         if not isinstance(value, msgspec.Raw):
             return None
-        number = Decimal(text := bytes(value).decode())
+        text = bytes(value).decode()
+        number = Decimal(text)
+        received = float(number)
+        same_float = numbers_by_float.setdefault(received, set())
         if kind_of(column_type) != "decimal" and (fits_float(number) or is_printed_float(text)):
-            meanings.setdefault(float(number), set()).add(Decimal(repr(float(number))))
+            same_float.add(Decimal(repr(received)))  # it has no digits to restore, but can make another ambiguous
             return None
-        meanings.setdefault(float(number), set()).add(number)
+        same_float.add(number)
         return number
 
     def restore(value: Any, original: Any) -> Any:
+        """Restore a part of the result. `original` is what `read_exact` has found at the same path in the payload."""
         if isinstance(value, dict):
-            fields = original if isinstance(original, dict) else {}
-            return {name: restore(item, fields.get(name)) for name, item in value.items()}
+            if not isinstance(original, dict):
+                original = {}
+            return {name: restore(item, original.get(name)) for name, item in value.items()}
         if isinstance(value, list):
-            is_aligned = isinstance(original, list) and len(original) == len(value)
-            return list(map(restore, value, original if is_aligned else [None] * len(value)))
-        if not isinstance(value, msgspec.Raw) or not fits_float(number := Decimal(bytes(value).decode())):
+            if not isinstance(original, list) or len(original) != len(value):  # the positions need not correspond
+                original = [None] * len(value)
+            return list(map(restore, value, original))
+        if not isinstance(value, msgspec.Raw):
+            return value
+        number = Decimal(bytes(value).decode())
+        if not fits_float(number):  # the function has chosen these digits itself
             return value
         if isinstance(original, Decimal) and float(original) == float(number):
-            is_intact = original == number and original.compare_total_mag(number) >= 0
-            return value if is_intact else msgspec.Raw(str(original))
-        exact, *others = meanings.get(float(number), [number])
-        return value if others or exact == number else msgspec.Raw(str(exact))
+            # Of two equal numbers, the one with more trailing zeros is the smaller in this ordering.
+            if original == number and original.compare_total_mag(number) >= 0:
+                return value
+            return msgspec.Raw(str(original))
+        # The number may have come from another column.
+        exact, *others = numbers_by_float.get(float(number), [number])
+        if others or exact == number:
+            return value
+        return msgspec.Raw(str(exact))
 
     try:
         original = read_exact(_decode_raw_floats(payload), types)
-        restored = restore(rounded := marks.parse_marked(result), original)
-        return result if restored == rounded else marks.write_marked(restored)
+        rounded = marks.parse_marked(result)
+        restored = restore(rounded, original)
+        if restored == rounded:  # keep the function's own formatting
+            return result
+        return marks.write_marked(restored)
     except (ValueError, ArithmeticError, RecursionError):  # one of them is not JSON
         return result
 
@@ -235,29 +287,38 @@ def _convert_items(convert: Callable[[Any, ColumnType], Any], value: Any, column
     """Call `convert` with each item of a list or dict, and with the type that the column gives that item."""
     if isinstance(value, list):
         return [convert(item, _type_of_item(item, column_type)) for item in value]
-    fields = column_type if isinstance(column_type, dict) else {}
-    *_, default = None, *map_members(column_type)
-    return {name: convert(item, fields.get(name, default)) for name, item in value.items()}
+    if isinstance(column_type, dict):
+        return {name: convert(item, column_type.get(name)) for name, item in value.items()}
+    item_type = None
+    if members := map_members(column_type):
+        _, item_type = members
+    return {key: convert(item, item_type) for key, item in value.items()}
 
 
 def _type_of_item(item: Any, list_type: ColumnType) -> ColumnType:
     """Return the type of an item of a list. PostgreSQL's array types do not say how many dimensions a value has."""
     if not isinstance(list_type, list):
         return None
-    is_dimension = isinstance(item, list) and isinstance(list_type[0], str) and kind_of(list_type[0]) != "json"
-    return list_type if is_dimension else list_type[0]
+    item_type = list_type[0]
+    if isinstance(item, list) and isinstance(item_type, str) and kind_of(item_type) != "json":  # a further dimension
+        return list_type
+    return item_type
 
 
 def _with_floats(value: Any, column_type: ColumnType) -> Any:
     """Replace the decimals that are outside decimal columns with floats, unless that would round them."""
     if isinstance(value, list | dict):
         return _convert_items(_with_floats, value, column_type)
-    return _float_or_decimal(str(value)) if isinstance(value, Decimal) and kind_of(column_type) != "decimal" else value
+    if isinstance(value, Decimal) and kind_of(column_type) != "decimal":
+        return _float_or_decimal(str(value))
+    return value
 
 
 def _float_or_decimal(text: str) -> float | Decimal:
     number = float(text)
-    return number if repr(number) == text or fits_float(Decimal(text)) else Decimal(text)
+    if repr(number) == text or fits_float(Decimal(text)):  # the first test is the faster one
+        return number
+    return Decimal(text)
 
 
 decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
@@ -265,29 +326,44 @@ decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
 
 def _parse_double(number: Decimal) -> float | Decimal:
     """Convert a float's shortest digits, or the 17 digits that PostgreSQL writes for some floats above 2**53."""
-    return float(number) if fits_float(number) or Decimal(f"{float(number):.17g}") == number else number
+    if fits_float(number) or Decimal(f"{float(number):.17g}") == number:
+        return float(number)
+    return number
 
 
 def _parse_bytes(text: str) -> bytes:
     """Parse base64, or PostgreSQL's hexadecimal format, which cannot be mistaken for base64."""
-    return bytes.fromhex(text[2:]) if text.startswith("\\x") else base64.b64decode(text, "-_", validate=True)
+    if text.startswith("\\x"):
+        return bytes.fromhex(text[2:])
+    return base64.b64decode(text, "-_", validate=True)
 
 
 def _parse_duration(text: str) -> timedelta | str:
     """Parse an ISO 8601 duration, or `2 days 03:04:05` as PostgreSQL and Python write it. Never drops nanoseconds."""
-    if not (text and (match := _CLOCK_DURATION.fullmatch(text))):
-        return text if NANOSECONDS.search(text) else msgspec.convert(text, timedelta)
-    days, sign, hours, minutes, seconds = match.groups("0")
-    clock = timedelta(hours=int(hours), minutes=int(minutes), microseconds=int(Decimal(seconds) * 10**6))
-    return timedelta(int(days)) + (-clock if sign == "-" else clock)
+    if text and (match := _CLOCK_DURATION.fullmatch(text)):
+        days, sign, hours, minutes, seconds = match.groups("0")
+        clock = timedelta(hours=int(hours), minutes=int(minutes), microseconds=int(Decimal(seconds) * 10**6))
+        if sign == "-":  # the days have a sign of their own
+            clock = -clock
+        return timedelta(int(days)) + clock
+    if NANOSECONDS.search(text):
+        return text
+    return msgspec.convert(text, timedelta)
 
 
 def _iso_parser(cls: Any, pattern: str) -> Callable[[str], Any]:
     """Return a parser that accepts fewer spellings than `fromisoformat`, and never drops nanoseconds."""
     matches = re.compile(pattern).match
-    return lambda text: cls.fromisoformat(text) if matches(text) and not NANOSECONDS.search(text) else text
+
+    def parse(text: str) -> Any:
+        if matches(text) and not NANOSECONDS.search(text):
+            return cls.fromisoformat(text)
+        return text
+
+    return parse
 
 
+# The parser for each column type and class of JSON value. Any other combination needs no conversion.
 _PARSERS: dict[tuple[str, type], Callable[[Any], Any]] = {
     ("bool[int]", int): {0: False, 1: True}.__getitem__,
     ("double", int): lambda number: float(number) if fits_float(number) else number,
