@@ -477,7 +477,7 @@ class Commit:
         names = chain[int | str](self._retried, self._sequences, emitted_ids)
         messages = list(map(MessageResults, sequences, ids, self._all_endings(), map(ranks.get, names)))
         if not self._has_single_results:
-            messages = [one for one in messages if results_of(one.results)]
+            messages = [message for message in messages if results_of(message.results)]
         if ranks and (self._retried or self._emitted):  # the results of a partly failed message belong among the others
             messages.sort(key=MessageResults.all_ranks)
         return messages
@@ -502,7 +502,8 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
 def _in_order(reports: list[Progress]) -> tuple[list[int], list[Ending]]:
     """Return the sequence numbers of all finished messages in ascending order, and their endings."""
     sequences, endings = list[int](), list[Ending]()
-    for progress in sorted(reports, key=lambda one: list(one.sequences[:1])):  # each is usually one ascending run
+    # Each report is usually one ascending run, so ordering the reports orders the messages.
+    for progress in sorted(reports, key=lambda report: list(report.sequences[:1])):
         sequences += progress.sequences
         endings += progress.endings
     assert len(sequences) == len(endings), "each message has an ending"

@@ -95,7 +95,7 @@ class JobTypes:
         """Report the types of those of a source's records that are Python values."""
         # A value that contains itself has already failed, and a generator may be changing one that it has yielded.
         with suppress(RuntimeError):
-            self.add_source(type_of_values([one for one in values if not isinstance(one, bytes | Unreadable)]))
+            self.add_source(type_of_values([value for value in values if not isinstance(value, bytes | Unreadable)]))
 
     def of_field(self, name: str) -> JobTypes:
         """Return the types for the source of a `Merge` whose records are the field `name` of the payloads."""
@@ -314,8 +314,12 @@ def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
     """Find the numbers and booleans of a payload in its JSON schema, which is all that a server of 0.3.0 reports."""
 
     def alternatives(schema: dict[str, Any]) -> list[dict[str, Any]]:
-        members = schema.get("anyOf", [schema])
-        return [function["schemas"][one["$ref"].rpartition("/")[2]] if "$ref" in one else one for one in members]
+        resolved = []
+        for member in schema.get("anyOf", [schema]):
+            if "$ref" in member:
+                member = function["schemas"][member["$ref"].rpartition("/")[2]]
+            resolved.append(member)
+        return resolved
 
     fields = {}
     for record in alternatives(function["payload"].get("application/json", {}).get("schema", {})):
@@ -323,7 +327,7 @@ def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
             schemas = alternatives(field)
             names = {schema.get("type") for schema in schemas}
             names |= {"integer" for schema in schemas if set(map(type, schema.get("enum", ()))) == {int}}
-            found = next((_JSON_SCHEMA_TYPES[one] for one in _JSON_SCHEMA_TYPES if one in names), "string")
+            found = next((kind for json_type, kind in _JSON_SCHEMA_TYPES.items() if json_type in names), "string")
             # Only pydantic gives its fields titles. It parses strings itself, possibly with its own validators.
             fields[name] = Field("string" if "title" in field or "string" in names else found, "null" in names)
     return {"payload": fields}

@@ -66,7 +66,7 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, tr
     payloads: list[Any] = [message.results for message in messages]
     if set(map(type, payloads)) != {bytes}:
         groups = list(map(results_of, payloads))
-        ids = [one for message_id, group in zip(ids, groups, strict=True) for one in result_ids(message_id, len(group))]
+        ids = list(chain.from_iterable(map(result_ids, ids, map(len, groups))))
         sequences = [sequence for sequence, group in zip(sequences, groups, strict=True) for _ in group]
         payloads = list(chain.from_iterable(groups))
     is_ordered = traits.is_stateful or None in sequences

@@ -47,7 +47,8 @@ def save_rejections(
     if rows:
         columns = "job, sequence, id, sink, results, error"
         tx.executemany(f"INSERT INTO palm_rejected_results ({columns}) VALUES (?, ?, ?, ?, ?, ?)", rows)
-        save_ranks(tx, job, {(one.sequence, one.id): one.all_ranks() for one, _ in rejections if one.all_ranks()})
+        ranked = [message for message, _ in rejections if message.all_ranks()]
+        save_ranks(tx, job, {(message.sequence, message.id): message.all_ranks() for message in ranked})
     return {message.sequence: error for message, error in rejections if message.sequence is not None}
 
 
