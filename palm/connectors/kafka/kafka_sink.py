@@ -10,7 +10,6 @@ from typing import Any, Sequence
 
 import msgspec
 
-from palm.connectors.files.writers import foreign_columns
 from palm.connectors.kafka.kafka_topic import Topic, library, log
 from palm.connectors.row_order import RowOrder
 from palm.errors import ResultRejected
@@ -67,6 +66,8 @@ class KafkaSink:
 
     def write(self, output: Output) -> None:
         """Send the results to the topic, and wait until the brokers have acknowledged them."""
+        from palm.connectors.files.writers import foreign_columns  # imported late: that package imports this one
+
         self._recoded = {name: (one, _with_marked_bytes(one)) for name, one in foreign_columns(output.types).items()}
         records = {id: self._record_of(id, payload, output.form) for id, payload in output}
         for record in records.values():
