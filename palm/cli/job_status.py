@@ -3,14 +3,15 @@
 ### palm jobs show
 
 The command gives the last commit's view of each windowed or timed stage that has received an event. In `--json`,
-`owner` has `host`, `pid` and `client`, or is null if the job is not running. Each entry of `stages` has these keys:
+`owner` has `host`, `pid` and `client`, or is null if the job is not a running stream. Each entry of `stages` has these
+keys:
 
 | Key | Value |
 |---|---|
 | `stage`, `position` | the server and function, and their index in the route |
 | `watermark` | the event time in seconds, or null if there is none yet |
 | `delay_s` | how far the watermark is behind the clock; null if the job has finished |
-| `waiting` | the events that a timed stage has stored, and has yet to run |
+| `waiting` | the events that a timed stage has stored, also behind a failed timer, and has yet to run |
 | `is_waiting_exact` | false if `waiting` is only a lower bound |
 | `late` | the late events that have not been replayed |
 | `is_pending` | whether any window, event or timer waits for the watermark |
@@ -20,7 +21,8 @@ The delay is meaningful only if event times are Unix times. A windowed stage add
 it has none waiting. Messages that the job has read but not yet processed are in flight in its ledger.
 
 Releases up to 0.7.0 record neither the owner nor the number of waiting events. After one of them has claimed a job, its
-owner is null, and the command counts only among the stage's first 100,000 events and timers.
+owner is null, and the command counts only among the stage's first 100,000 events and timers. It also counts at most
+100,000 events behind failed timers.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ _YEAR_1990_S, _YEAR_3000_S = 631_152_000, 32_503_680_000
 
 def status_fields(job: JobInfo, status: JobStatus) -> Iterator[tuple[str, str]]:
     """Yield a label and a text for each line."""
-    if job.state == "running":
+    if job.state == "running" and (status.owner or status.stages):
         yield "owner", str(status.owner or "a process of release 0.7.0 or earlier")
     for stage in status.stages:
         yield "stage", f"{stage.stage}: {_watermark_text(stage)}, {_counts_text(stage)}"

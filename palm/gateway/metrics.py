@@ -229,7 +229,7 @@ def _stream_metrics(journal: JournalView) -> Iterator[str]:
             owners.append((_labels(name=name, host=owner.host, pid=str(owner.pid), client=owner.client), 1))
         for stage in own_stages:
             stages[_labels(name=name, stage=stage.stage, position=str(stage.position))] = stage
-    yield from _family("palm_named_job_owner", "gauge", "The process that runs a named job", owners)
+    yield from _family("palm_stream_owner", "gauge", "The process that runs a stream", owners)
     for field, (metric, help_text) in STAGE_METRICS.items():
         values = {labels: getattr(stage, field) for labels, stage in stages.items()}
         known = [(labels, float(value)) for labels, value in values.items() if value is not None]

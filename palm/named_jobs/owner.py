@@ -1,4 +1,4 @@
-"""Records which process runs a named job. The column `palm_jobs.owner` has only a random fencing token.
+"""Records which process runs a stream. The column `palm_jobs.owner` has only a random fencing token.
 
 The record names that token too, so it is ignored once a release that does not write it has taken the job over.
 """
@@ -26,8 +26,9 @@ class Owner(NamedTuple):
         return f"process {self.pid} on {self.host} (client {self.client})"
 
 
-def save_owner(tx: Transaction, job: int, token: str, core: ClientCore) -> None:
-    """Record that this process has claimed the job with the fencing token `token`."""
+def save_owner(job: int, core: ClientCore, tx: Transaction) -> None:
+    """Record this process as the owner. `tx` must be its claim or one of its commits."""
+    [(token,)] = tx.execute("SELECT owner FROM palm_jobs WHERE id = ?", [job])
     assert core.engine is not None, "a client connects before it claims a job"
     owner = Owner(escape_for_storage(core.engine.host.name), os.getpid(), escape_for_storage(core.world.name))
     StateTable(job, RecordKind.OWNER).save(tx, [(0, b"", pack(OwnerRecord(token, owner)))])

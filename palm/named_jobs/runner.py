@@ -221,7 +221,8 @@ class NamedJobRunner:
         shared.journal.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
         tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.journal.commits, job.id])
         tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, RecordKind.MERGE_PROGRESS])
-        save_owner(tx, job.id, owner, self._core)
+        if tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):  # a new stream waits for its servers first
+            save_owner(job.id, self._core, tx)
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(

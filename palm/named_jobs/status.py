@@ -9,9 +9,10 @@ from palm.core.route import parse_route
 from palm.core.windows import US_PER_S
 from palm.named_jobs.owner import Owner, load_owners
 from palm.named_jobs.stored_records import RecordKind
+from palm.named_jobs.streams.failed_timers import EVENT_ROWS
 from palm.named_jobs.streams.stages import NO_WINDOW
 from palm.named_jobs.streams.tables import TIMERS, StateTable
-from palm.named_jobs.streams.waiting_count import Waiting, load_waiting
+from palm.named_jobs.streams.waiting_count import MAX_SCANNED_ROWS, Waiting, load_waiting
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.ports.journal import Row, Transaction
 from palm.wire.streams import NO_TIMER
@@ -47,7 +48,7 @@ class StageStatus(NamedTuple):
 
 
 class JobStatus(NamedTuple):
-    """`owner` is None if the job is not running, or if release 0.7.0 or an earlier one runs it."""
+    """`owner` is None if the job is not a running stream, or if release 0.7.0 or an earlier one runs it."""
 
     owner: Owner | None = None
     stages: Sequence[StageStatus] = ()
@@ -93,7 +94,7 @@ def _load_stages(tx: Transaction, job: JobInfo, rows: list[Row], now: float) -> 
             watermark = watermark_us / US_PER_S
             delay_s = None if job.state == "finished" else round(max(0.0, now - watermark), 3)
         is_timed = shape == TIMERS
-        waiting = load_waiting(tx, job.id, index, owner) if is_timed else Waiting(0)
+        waiting = _load_all_waiting(tx, job.id, index, owner) if is_timed else Waiting(0)
         pending = StateTable(job.id, RecordKind.AGENDA - index if is_timed else index).page(tx, 1, until=NO_TIMER - 1)
         holdup = (
             StateTable(job.id, RecordKind.WATERMARK_HOLDER).get(tx, (index, b"")) if job.state == "running" else None
@@ -112,3 +113,12 @@ def _load_stages(tx: Transaction, job: JobInfo, rows: list[Row], now: float) -> 
             )
         )
     return stages
+
+
+def _load_all_waiting(tx: Transaction, job: int, index: int, owner: str) -> Waiting:
+    """Count the events in a timed stage's agenda, and those that failed timers hold back."""
+    in_agenda = load_waiting(tx, job, index, owner)
+    rows = "SELECT 1 FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end = ? LIMIT ?"
+    parameters = [job, RecordKind.FAILED_TIMERS - index, EVENT_ROWS, MAX_SCANNED_ROWS]
+    [(held,)] = tx.execute(f"SELECT count(*) FROM ({rows}) AS held", parameters)
+    return Waiting(in_agenda.events + held, in_agenda.is_exact and held < MAX_SCANNED_ROWS)

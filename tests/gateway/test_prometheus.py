@@ -168,7 +168,7 @@ def test_prometheus_sees_the_backlog_of_a_server_that_is_scaled_to_zero(tmp_path
         with urllib.request.urlopen(request, timeout=20) as answer:
             subprocess.run(["promtool", "check", "metrics"], input=answer.read(), check=True)
     exported = {re.sub(r"_(bucket|count|sum)$", "", name) for name in exported}
-    exported |= {"palm_named_job_owner", *(name for name, _ in STAGE_METRICS.values())}  # only with a running stream
+    exported |= {"palm_stream_owner", *(name for name, _ in STAGE_METRICS.values())}  # only with a running stream
     assert set(re.findall(r"\bpalm_\w+", (FILES / "alerts.yml").read_text() + keda_query)) <= exported
     exported.add("palm_django_tasks")  # it has no series unless the journal has tasks of Django
     assert set(re.findall(r"`(palm_\w+)`", (ROOT / "docs/monitoring.md").read_text())) == exported

@@ -61,7 +61,7 @@ def test_command_and_metrics_show_a_stalled_stream(kind: str, tmp_path: Path, ca
     assert stage["delay_s"] == pytest.approx(time.time() - START, abs=3600)
     assert float(metrics[f"palm_stream_watermark_delay_seconds{labels}"]) == pytest.approx(stage["delay_s"], abs=3600)
     assert [metrics[f"palm_stream_{state}_events{labels}"] for state in ("waiting", "late")] == ["11.0", "1.0"]
-    assert any(name.startswith("palm_named_job_owner") and f'pid="{owner.pid}"' in name for name in metrics)
+    assert any(name.startswith("palm_stream_owner") and f'pid="{owner.pid}"' in name for name in metrics)
 
     require("prometheus")
     firing = 'count(ALERTS{alertname="PalmWatermarkStalled",alertstate="firing"}) or vector(0)'

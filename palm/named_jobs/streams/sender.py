@@ -23,6 +23,7 @@ from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, MessageFailed, PalmError
 from palm.named_jobs.incremental import stage_refusal
+from palm.named_jobs.owner import save_owner
 from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.ranks import RANKS_PER_COMMIT, Ranks, has_ranks
 from palm.named_jobs.records import NumberedIds
@@ -97,6 +98,7 @@ class StreamSender:
 
     def __init__(self, job: SenderContext, kinds: Sequence[Kind]) -> None:
         self._job = job
+        job.outcome_queue.record(Progress(write=partial(save_owner, job.id, job.client.core)))
         descriptions: dict[int, Description] = {}
         self._stages = _stages_of(job, kinds, descriptions)
         self._concurrency = Concurrency(job, [stage.index for stage in self._stages], descriptions)

@@ -62,6 +62,26 @@ def test_quiet_stream_whose_windows_have_closed_has_nothing_pending():
         assert not stage.is_pending
 
 
+def test_events_behind_a_failed_timer_are_waiting():
+    class Failing(Sorter):
+        def key(self, at: int) -> int:
+            return 0
+
+        def keep(self, state: int | None, at: int) -> tuple[int, None]:
+            return at, None
+
+        def due(self, at: int) -> float:
+            return at + 0.5
+
+        def on_due(self, at: int) -> tuple[None, None]:
+            raise ValueError
+
+    with simulate(Failing, name="sorter") as sim:
+        start(sim, 30, "sorter.keep")
+        [stage] = status_in(sim).stages
+        assert (stage.waiting, stage.late) == (28, 1)  # only the first event has run
+
+
 def test_finished_job_has_no_owner_and_no_delay():
     with simulate(Sorter, name="sorter") as sim:
         sim.client().run("job", [START, START - 100], "sorter.keep")
@@ -72,6 +92,7 @@ def test_finished_job_has_no_owner_and_no_delay():
 def test_owner_is_the_process_that_has_taken_over():
     with simulate(Sorter, name="sorter") as sim:
         start(sim, 5, "sorter.keep")
+        sim.freeze("sorter[0]", 60)  # the new owner is known before it reaches a server
         start(sim, 5, "sorter.keep")
         assert status_in(sim).owner.client == "client-1"
 
