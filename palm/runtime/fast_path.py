@@ -24,7 +24,7 @@ from palm.runtime.driver import Driver
 from palm.runtime.run_queue import CostEstimate, RunQueue
 from palm.runtime.scheduler import Scheduler
 from palm.runtime.user_code.function_stats import FunctionStats
-from palm.runtime.user_code.queues.direct_queue import DirectCall, DirectQueue
+from palm.runtime.user_code.queues.plain_queue import PlainCall, PlainQueue
 
 
 class _Plan(Struct):
@@ -36,7 +36,7 @@ class _Plan(Struct):
 
     table: DedupTable
     result_header: Header
-    queue: DirectQueue
+    queue: PlainQueue
     run_queue: RunQueue
     cost: CostEstimate
     stats: FunctionStats
@@ -46,8 +46,8 @@ class _Plan(Struct):
     """
 
 
-_Prepared = tuple[DirectCall, Iterator[Any], Callable[[list[Any]], None]]
-"""A tuple of three objects for one call: a `DirectCall` that has no message yet, the generator that will run the
+_Prepared = tuple[PlainCall, Iterator[Any], Callable[[list[Any]], None]]
+"""A tuple of three objects for one call: a `PlainCall` that has no message yet, the generator that will run the
 message, and the `done` callback to pass to the executor.
 """
 
@@ -69,7 +69,7 @@ class IdleFastPath:
         self._scheduler = scheduler
         self._is_secure = is_secure
         self._plans: dict[Header, _Plan] = {}
-        self._unrecorded: DirectCall | None = None
+        self._unrecorded: PlainCall | None = None
         """The call that is running on the fast path, if the state machine and the scheduler have not yet been told
         about it.
         """
@@ -101,7 +101,7 @@ class IdleFastPath:
         return True
 
     def _prepare(self, plan: _Plan, header: Header) -> _Prepared:
-        call = DirectCall(plan.queue, Invoke(0, Batch(header, 0, (0,), []), None))
+        call = PlainCall(plan.queue, Invoke(0, Batch(header, 0, (0,), []), None))
         return call, plan.queue.runner.run_each(call, call.work, (0,)), partial(self._done, plan, call)
 
     def _plan(self, header: Header) -> _Plan | None:
@@ -111,12 +111,12 @@ class IdleFastPath:
             return None
         function, invoker = header.target.function, self._scheduler.invoker
         queue = invoker.queues[function]
-        if not isinstance(queue, DirectQueue) or header.early:  # a stream needs a recorded call
+        if not isinstance(queue, PlainQueue) or header.early:  # a stream needs a recorded call
             return None
         plan = self._plans[header] = _Plan(*known, queue, *idle, invoker.stats_of[function])
         return plan
 
-    def _done(self, plan: _Plan, call: DirectCall, outcomes: list[Any]) -> None:
+    def _done(self, plan: _Plan, call: PlainCall, outcomes: list[Any]) -> None:
         driver, result = self._driver, outcomes[0]
         if call is not self._unrecorded or type(result) is not bytes or not driver.is_idle:
             if call is self._unrecorded:

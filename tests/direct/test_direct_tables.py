@@ -23,12 +23,12 @@ from tests.support.cluster import cluster
 
 COUNTING_SERVER = """
 import gc, palm, pyarrow as pa
-from palm.runtime.user_code.queues.direct_queue import DirectCall
+from palm.runtime.user_code.queues.plain_queue import PlainCall
 
 class Counting(palm.RegisteredServer):
     def count(self, table: pa.Table) -> pa.Table:
         gc.disable()
-        return pa.table({"calls": [sum(type(held) is DirectCall for held in gc.get_objects())]})
+        return pa.table({"calls": [sum(type(held) is PlainCall for held in gc.get_objects())]})
 """
 
 

@@ -22,8 +22,8 @@ from palm.runtime.fast_path import IdleFastPath
 from palm.runtime.run_queue import RunQueue
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.runtime.user_code.queues import fold
-from palm.runtime.user_code.queues.direct_queue import DirectCall
 from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.queues.plain_queue import PlainCall
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import ResultCollector
 
@@ -130,7 +130,7 @@ def prepare_server() -> None:
         withdraw(call)
 
     install(setattr)
-    withdraw, DirectCall.withdraw = DirectCall.withdraw, pause_and_withdraw
+    withdraw, PlainCall.withdraw = PlainCall.withdraw, pause_and_withdraw
     mark_unwanted, Invocation.mark_unwanted = Invocation.mark_unwanted, mark_and_pause
     threading.setprofile(_record)
     sys.setprofile(_record)

@@ -21,7 +21,7 @@ from palm.runtime.user_code.runner import Runner
 
 
 @dataclass(eq=False)
-class DirectQueue:
+class PlainQueue:
     """A `CallQueue` that passes whole batches of messages to the executor."""
 
     context: CallContext
@@ -30,7 +30,7 @@ class DirectQueue:
 
     def submit(self, effect: Invoke) -> None:
         context, indices = self.context, range(len(effect.batch.sequences))
-        call = DirectCall(self, effect)
+        call = PlainCall(self, effect)
         context.reporter.add(self.name, call)
         if self.runner.awaits:
             limit = context.time_limit(effect)
@@ -41,7 +41,7 @@ class DirectQueue:
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         for call in invocations:
-            assert isinstance(call, DirectCall), "this queue has no other invocations"
+            assert isinstance(call, PlainCall), "this queue has no other invocations"
             if call.cancel is None:
                 call.withdraw()
             else:  # coroutines all begin at once
@@ -52,12 +52,12 @@ class DirectQueue:
         self.withdraw([invocation])
 
 
-class DirectCall(Invocation):
-    """One batch of messages that a `DirectQueue` has passed to the executor."""
+class PlainCall(Invocation):
+    """One batch of messages that a `PlainQueue` has passed to the executor."""
 
     __slots__ = ("queue", "work", "cancel", "_reported", "_withdrawn")
 
-    def __init__(self, queue: DirectQueue, effect: Invoke) -> None:
+    def __init__(self, queue: PlainQueue, effect: Invoke) -> None:
         outcomes = queue.context.outcomes
         super().__init__(effect, outcomes)
         self.queue = queue
