@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import textwrap
 from pathlib import Path
 
 import pytest
 
 from tests.support.pages import DOCS, code_blocks, file_name
+from tests.support.tools import require
 from tests.support.users_project import command
 
 FEW_EXAMPLES = """
@@ -17,25 +17,37 @@ from hypothesis import settings
 settings.register_profile("few", derandomize=True, max_examples={})
 settings.load_profile("few")
 """
+UNSHRUNK_MACHINES = """
+from hypothesis import Phase
+from palm.testing import machine
+
+machine.SETTINGS = settings(machine.SETTINGS, phases=[Phase.generate])  # shrinking takes minutes
+"""
 
 
 @pytest.mark.long
-def test_each_test_of_the_guide_finds_and_shrinks_its_bug(tmp_path: Path) -> None:
-    """Any one fault may take the place of the guide's crash. Passing tests get fewer examples than the reader's."""
+def test_each_test_of_the_guide_fails_until_the_bug_is_fixed(tmp_path: Path) -> None:
+    """Both pass after the fix, with fewer examples than the reader's. The servers are those in the examples."""
+    require("postgres")
+    examples = (DOCS.parent / "examples/testing/loyalty.py").read_text(encoding="utf-8")
     blocks = code_blocks((DOCS / "property-tests.md").read_text(encoding="utf-8"))
     exit_codes = []
     for (language, text), (_, shown) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
         if language == "python":
             (tmp_path / file_name(text)).write_text(text)
+        elif language == "py":
+            fix = textwrap.indent(text, " " * 12)
+            buggy = (tmp_path / "shop.py").read_text()
+            bug = buggy[buggy.index("            db.execute(INSERT") : buggy.index("        time.sleep")]
+            assert bug in examples and fix in examples
+            (tmp_path / "shop.py").write_text(buggy.replace(bug, fix))
         elif language == "sh":
-            (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(20 if "passed" in shown else 100))
+            count = 20 if "passed" in shown else 100
+            (tmp_path / "conftest.py").write_text(FEW_EXAMPLES.format(count) + UNSHRUNK_MACHINES)
             done = command(tmp_path, text.strip())
             exit_codes.append(done.returncode)
-            output = re.sub(r"state\.(crash|freeze|cut)\(.*", "state.crash(index=0)", done.stdout)
             for line in shown.splitlines():
-                assert line == "..." or line.strip() in output, done.stdout
-            steps = output.partition("short test summary")[0]  # in CI, the summary repeats them
-            assert steps.count("state.crash") <= 1 and steps.count("state.send") <= 1, done.stdout
+                assert line == "..." or line.strip() in done.stdout, done.stdout
     assert exit_codes == [1, 1, 0]
 
 

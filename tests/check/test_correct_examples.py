@@ -10,7 +10,7 @@ from tests.support.tools import require
 pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-CHECKED_ELSEWHERE = ("testing/shop.py", "testing/django_bank/")
+CHECKED_ELSEWHERE = ("testing/shop.py", "testing/loyalty.py", "testing/django_bank/")
 NEEDS_A_MODEL = ("chat/", "embed/")
 SERVERS = [
     f"{path.relative_to(EXAMPLES)}:{name}"
