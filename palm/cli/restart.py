@@ -7,6 +7,10 @@ directory. A `palm run` without `--workers` starts its replacement as a child pr
 supervisor. Its process id does not change. A port is fixed if it is given with `--port` or in `--advertise`. To change
 a server's name or kind, start the new server and stop the old one.
 
+**Functions that a stop can still repeat.** A reduction computes the partial results of a stopped instance again. A
+scattered message starts again if all of its old workers stop after their leader has run `on_stop`. A process of release
+0.7.0 or earlier on the route can repeat a function, or fail an at-most-once message.
+
 **Symlinks.** A server also follows a symlink if it was started from a shell after `cd /srv/shop/current`. That does not
 work with systemd, because `WorkingDirectory=` resolves the link only once. If you start
 `/srv/shop/current/.venv/bin/palm`, new workers also use the new release's virtual environment.

@@ -86,8 +86,8 @@ class Shutdown:
     @property
     def _is_idle(self) -> bool:
         """Whether the instance's own work has ended. An outgoing leader may still be waiting for its workers."""
-        if isinstance(self._node, ButterflyNode) and self._node.is_outgoing:
-            return not (self._node.leader_link.unfinished or self._is_running() or self._server_node.tasks)
+        if isinstance(self._node, ButterflyNode) and self._node.only_awaits_workers:
+            return not (self._is_running() or self._server_node.tasks)
         return self.is_drained
 
     async def drain(self, record: InstanceRecord | None, timeout_s: float, extend: Callable[[], bool]) -> bool:
@@ -124,7 +124,7 @@ class Shutdown:
             record.publish_drained()
         await self.run_request(self._resign())
         if self._is_idle and not self.is_drained:
-            self._stop_own_functions()
+            self._stop_own_functions()  # none may run after `on_stop`
         if not await self._handover.wait(until):
             self._warn(
                 f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
@@ -145,7 +145,8 @@ class Shutdown:
             if not self.is_drained and extend():
                 until = host.now() + int(timeout_s * 1e9)
             if host.now() >= until:
-                return
+                self._driver.post_now(DrainRequested(is_out_of_time=True))
+                break
             await host.sleep(POLL_INTERVAL_NS)
         await self._linger(until)
 

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import repeat, takewhile
 from pathlib import Path
 
 import psutil
@@ -41,6 +42,11 @@ class App(palm.RegisteredServer):
         while os.path.exists(path):
             await asyncio.sleep(0.02)
         return os.environ["GREETING"].encode()
+
+    @palm.function(at_most_once=True)
+    def charge(self, message):
+        time.sleep(0.02)
+        return message
 
     def leak(self, message):
         self.leaked.append(b"x" * (200 << 20))
@@ -446,3 +452,18 @@ def test_advertised_port_counts_as_fixed(advertise: str, is_fixed: bool) -> None
 def test_bad_limit_is_refused(arguments: tuple[str, ...], error: bytes, tmp_path: Path) -> None:
     refused = palm("run", write_server(tmp_path, "one"), "--etcd", "127.0.0.1:1", *arguments)
     assert refused.returncode == 2 and error in refused.stderr
+
+
+@pytest.mark.long
+def test_restart_fails_no_at_most_once_message_between_two_functions_of_one_server(
+    made: Cluster, client: Client, tmp_path: Path
+) -> None:
+    running = made.start("run", write_server(tmp_path, "one"), "--name", "twice", "--workers", "2")
+    running.wait_for("serves at", times=2)
+    with ThreadPoolExecutor() as pool:
+        restarts = pool.submit(lambda: [made.palm("restart", "twice").returncode for _ in range(3)])
+        orders = takewhile(lambda _: not restarts.done(), repeat(b""))
+        job = client.job(orders, ["twice.version", "twice.charge"], errors="yield", window=64)
+        assert set(client.submit(job)) == {b"one"}
+    assert restarts.result() == [0, 0, 0]
+    stop_cleanly(running)

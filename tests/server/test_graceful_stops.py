@@ -100,6 +100,16 @@ def test_leader_hands_over_at_once_and_collects_the_results_of_its_workers() -> 
         assert len(STOPPED_AT) == 1 and not sim.instance(leader).is_up
 
 
+def test_leader_returns_a_message_that_outlasts_its_drain() -> None:
+    with Simulation(seed=1) as sim:
+        client = start(sim, Parallel, pool=3)
+        leader, began = leader_of(sim, "pool", 3), sim.now
+        slow = client.submit(client.job([40.0], ["pool.sleep", "pool.check"], returns=float))
+        sim.run(0.2)
+        sim.drain(leader)
+        assert list(slow) == [40] and sim.now < began + 30 + 40 + 1
+
+
 @pytest.mark.parametrize("kind", [Plain, Parallel])
 @pytest.mark.parametrize(("uses_store", "early_stops"), [(False, 1), (True, 0)])
 def test_idle_leader_runs_on_stop_at_once_unless_its_store_is_in_use(kind, uses_store, early_stops) -> None:

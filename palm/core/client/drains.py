@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Iterable
 
-from palm.core.client.flights import Flight
 from palm.core.client.jobs import JobState
 from palm.core.message import Peer, Ping
 from palm.core.peers.link import Link
@@ -47,14 +46,11 @@ class Drains:
         if link.draining:
             self._exited_at[link.instance.server] = now
 
-    def may_have_lost_results(self, job: JobState, flight: Flight) -> bool:
-        """Whether an instance on the route is draining, or has exited since these messages were sent."""
-        for server, _ in job.route:
-            if self._exited_at.get(server, -1) >= flight.sent_at:
-                return True
-            if any(link.draining for link in self._links.for_server(server).values()):
-                return True
-        return False
+    def last_drain_at(self, job: JobState, now: int) -> int:
+        """Return when an instance on the job's route was last draining, or -1 if none has been."""
+        if any(link.draining for name, _ in job.route for link in self._links.for_server(name).values()):
+            return now
+        return max(self._exited_at.get(name, -1) for name, _ in job.route)
 
     def _resends_normally(self, job: JobState) -> bool:
         """Whether a later stage may reject the job's messages to the client, instead of to the stage before it.
