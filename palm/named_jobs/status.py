@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
+from typing import Any, NamedTuple, Protocol, Sequence
 
-from palm.core.route import parse_route
+from palm.core.route import RouteText, parse_route
 from palm.core.windows import US_PER_S
 from palm.named_jobs.owner import Owner, load_owners
 from palm.named_jobs.stored_records import RecordKind
@@ -17,8 +17,20 @@ from palm.named_jobs.streams.watermarks import NO_WATERMARK
 from palm.ports.journal import Row, Transaction
 from palm.wire.streams import NO_TIMER
 
-if TYPE_CHECKING:
-    from palm.named_jobs.jobs import JobInfo
+
+class Job(Protocol):
+    """The fields of `JobInfo` that this module reads. That class's module imports this one."""
+
+    @property
+    def id(self) -> int: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def token(self) -> str: ...
+    @property
+    def state(self) -> str: ...
+    @property
+    def route(self) -> RouteText: ...
 
 
 class StageStatus(NamedTuple):
@@ -57,7 +69,7 @@ class JobStatus(NamedTuple):
         return {"owner": self.owner and self.owner._asdict(), "stages": [stage._asdict() for stage in self.stages]}
 
 
-def load_statuses(tx: Transaction, namespace: str, jobs: Sequence[JobInfo], now: float) -> dict[str, JobStatus]:
+def load_statuses(tx: Transaction, namespace: str, jobs: Sequence[Job], now: float) -> dict[str, JobStatus]:
     """Return the status of each of these jobs, by its name."""
     owners = load_owners(tx, namespace)
     stages_by_token = defaultdict[str, list[Row]](list)  # the id of a deleted job may have been given out again
@@ -82,7 +94,7 @@ def forget_status(tx: Transaction, job: int) -> None:
     )
 
 
-def _load_stages(tx: Transaction, job: JobInfo, rows: list[Row], now: float) -> list[StageStatus]:
+def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list[StageStatus]:
     if not rows:
         return []
     query = "SELECT stage, count(*) FROM palm_stream_failures WHERE job = ? AND is_late = 1 GROUP BY 1"
