@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
 
 import psycopg
 import pytest
 
 import palm
 from palm.cli.main import main
-from palm.errors import BadRequest
+from palm.core.message import StoredRetry
+from palm.errors import SNOOZED, BadRequest
+from palm.journal.urls import open_journal
+from palm.tasks.outcomes import Failed
 from palm.testing import Simulation, simulate
 from tests.released.test_together import released, releases_from
 from tests.support.cluster import wait_until
 from tests.tasks.steps import BROKEN, started
+from tests.tasks.table_dispatcher import TableDispatcher
 from tests.tasks.test_real_claims import Site, site
 
 __all__ = ["released", "site"]  # fixtures
@@ -167,3 +172,19 @@ def test_earlier_release_neither_releases_nor_fails_a_task(site: Site, released:
     site.start("back")
     for (parent_id, _), task in tasks.items():
         assert (task.result() is None) == (parent_id == good.id)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", releases_from(2))
+def test_earlier_release_runs_a_snoozed_task_after_a_rollback(site: Site, released: str) -> None:
+    task = site.client.enqueue("front.plain", {"name": "call", "seconds": [0]})
+    with closing(open_journal(site.url)) as journal:
+        dispatcher = TableDispatcher(journal, site.client._palm_core.namespace, "front", "new")
+        dispatcher.work()
+        with dispatcher.transaction() as tx:
+            [claim] = dispatcher.lanes.claim(tx, *dispatcher.lanes.pending, 1)
+            snooze = Failed(claim, palm.HandlerFailed(kind=SNOOZED, text=""), StoredRetry(0, 0, 0, None))
+            dispatcher.claims.record(tx, [snooze], lambda lane: "front")
+            dispatcher.roster.leave(tx, holds_claims=False)
+    site.start("front", released)
+    assert task.result() is not None
