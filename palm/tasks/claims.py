@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from itertools import accumulate
 from math import inf
-from typing import Callable, Iterable, Sequence
+from typing import Callable, Collection, Iterable, Sequence
 
 import msgspec
 
@@ -54,6 +54,9 @@ _IS_RUNNING = "state || '' = 'running' AND dispatcher = holder"
 
 _IS_CURRENT = f"{_IS_RUNNING} AND {_IS_HELD}"
 
+_IS_NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? AND REPLACE(?, pattern, '') <> ?)"
+"""Its parameters are the namespace, and a lane's key twice."""
+
 _END_CLAIM = "holder = NULL, key_holder = NULL, claim = NULL"
 _RELEASE = "holder = NULL, key_holder = NULL, claim = CASE WHEN crashes > 0 THEN claim END"
 """After a crash, `claim` is kept. It shows that the crashed claim was not one of an earlier release."""
@@ -62,6 +65,30 @@ _NEXT_STAGE = (
     "resume_stage = ?, resume_payload = ?, is_split = ?, replay_from = COALESCE(?, replay_from), "
     "failed_tries = 0, crashes = 0, start_by = NULL"
 )
+_DONE = (
+    f"state = 'done', finished_at = ?, due_at = ? + keep_s, {_END_CLAIM}, {GO_HOME}, resume_payload = NULL, "
+    "result_count = ?, result_form = ?"
+)
+
+_FAIL_WHILE_RUNNING = (
+    f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
+)
+_FAIL_AND_END_CLAIM = f"{_FAIL_WHILE_RUNNING}, {_END_CLAIM}"
+_DELAY = (
+    "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
+    f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
+)
+_RETRY = f"{_DELAY}, start_by = NULL, crashes = 0"
+"""The function has run without crashing, so the task can no longer expire, and is not a suspect."""
+
+_SNOOZE = f"not_before = ?, {_RETRY}, attempts = attempts - 1"
+"""`not_before` gets the due time, by which `snoozes.IS_SNOOZED` recognizes the task."""
+
+_CHANGES_AFTER_ERRORS = _FAIL_WHILE_RUNNING, _FAIL_AND_END_CLAIM, _RETRY, _SNOOZE, _DELAY
+
+_Result = tuple[bytes, str, int, int]
+"""A task's packed results, and the parameters of `_IS_CURRENT`."""
+
 _TO_CLAIM = "number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL"
 
 _UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
@@ -90,21 +117,28 @@ class Claims:
         """Return the lanes that may have ready tasks, with the lowest row number that such a task can have. This costs
         one index lookup for each lane.
         """
-        ready, found, key = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready'", {}, ""
-        while rows := tx.execute(
-            f"SELECT queue, number {ready} AND queue > ? ORDER BY queue, number LIMIT 1", [*self._server_key, key]
-        ):
-            [(key, found[Lane(key)])] = rows
-        columns, lane = "queue, resume_stage, is_split", Lane("")
-        while found and (
-            rows := tx.execute(
-                f"SELECT number, {columns} {ready} AND resume_stage > 0 AND ({columns}) > (?, ?, ?) "
-                f"ORDER BY {columns}, number LIMIT 1",
-                [*self._server_key, *lane],
-            )
-        ):
-            lane = Lane(*rows[0][1:])
-            found[lane] = rows[0][0]
+        ready = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready'"
+        found: dict[Lane, int] = {}
+
+        # The index of all ready tasks lacks the stage, so each queue counts as having tasks for its first.
+        next_queue = f"SELECT queue, number {ready} AND queue > ? ORDER BY queue, number LIMIT 1"
+        key = ""
+        while rows := tx.execute(next_queue, [*self._server_key, key]):
+            [(key, number)] = rows
+            found[Lane(key)] = number
+        if not found:
+            return found
+
+        columns = "queue, resume_stage, is_split"
+        next_later_stage = (
+            f"SELECT number, {columns} {ready} AND resume_stage > 0 AND ({columns}) > (?, ?, ?) "
+            f"ORDER BY {columns}, number LIMIT 1"
+        )
+        lane = Lane("")
+        while rows := tx.execute(next_later_stage, [*self._server_key, *lane]):
+            [(number, key, stage, is_split)] = rows
+            lane = Lane(key, stage, is_split)
+            found[lane] = number
         return found
 
     def select_ready(
@@ -128,23 +162,13 @@ class Claims:
             order = "due_at, number"
             if tx.dialect == "sqlite":  # it has no statistics, and would sort all ready tasks
                 table += " INDEXED BY palm_tasks_by_turn"
-        return tx.execute(
+        sql = (
             f"SELECT {columns} FROM {table} WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
-            f"AND holder IS NULL AND {where} AND NOT EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = ? "
-            f"AND REPLACE(?, pattern, '') <> ?) ORDER BY {order} LIMIT ? {tx.skip_locked}",
-            [
-                *self._server_key,
-                lane.key,
-                lane.key,
-                lane.stage,
-                first,
-                *values,
-                tx.namespace,
-                lane.key,
-                lane.key,
-                limit,
-            ],
+            f"AND holder IS NULL AND {where} AND {_IS_NOT_PAUSED} ORDER BY {order} LIMIT ? {tx.skip_locked}"
         )
+        lane_values = lane.key, lane.key, lane.stage
+        pause_values = tx.namespace, lane.key, lane.key
+        return tx.execute(sql, [*self._server_key, *lane_values, first, *values, *pause_values, limit])
 
     def select_next(
         self,
@@ -191,7 +215,8 @@ class Claims:
         """Claim up to `count` of the lane's tasks that match `where`. Also returns whether the lane may have more."""
         ready = self.select_next(tx, _TO_CLAIM, lane, first, count, where, *values)
         fitting = _within_window(ready)
-        return self._start(tx, lane, fitting), len(ready) >= count or len(fitting) < len(ready)
+        has_more = len(ready) >= count or len(fitting) < len(ready)
+        return self._start(tx, lane, fitting), has_more
 
     def claim_listed(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
         """Claim those of the lane's tasks that are still ready, whatever their turn."""
@@ -215,12 +240,11 @@ class Claims:
             is_whole,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
-        claims = [
-            Claim._make((number, self.serial, lane, *columns, tx.now, is_whole[number]))
-            for number, *columns, holder in sorted(rows)
-            if holder  # SQLite 3.34 also returns the withheld tasks
-        ]
-        if len(claims) < len(is_whole):
+        claims = []
+        for number, *columns, holder in sorted(rows):
+            if holder:  # SQLite 3.34 also returns the withheld tasks
+                claims.append(Claim._make((number, self.serial, lane, *columns, tx.now, is_whole[number])))
+        if len(claims) < len(is_whole):  # a withheld task has yet to be expired or unblocked
             tx.notify(self._server, f"{CHECK} {min(is_whole)}")
         self._take_turns(tx, lane, claims)
         return claims
@@ -248,12 +272,33 @@ class Claims:
 
         `owner_of` returns the server whose dispatchers should get the tasks of a lane.
         """
-        finished = [outcome for outcome in outcomes if isinstance(outcome, Finished)]
-        self._store_results(tx, [outcome for outcome in finished if outcome.is_final])
-        self._store_stages(tx, [outcome for outcome in finished if not outcome.is_final], owner_of)
-        self._store_errors(tx, [outcome for outcome in outcomes if isinstance(outcome, Failed)])
-        self.undo(tx, [outcome.claim.claim_id for outcome in outcomes if isinstance(outcome, Unstarted)])
-        numbers = {outcome.claim.number for outcome in outcomes}
+        last_stages: list[Finished] = []
+        earlier_stages: list[Finished] = []
+        failures: list[Failed] = []
+        unstarted: list[ClaimId] = []
+        for outcome in outcomes:
+            if isinstance(outcome, Finished) and outcome.is_final:
+                last_stages.append(outcome)
+            elif isinstance(outcome, Finished):
+                earlier_stages.append(outcome)
+            elif isinstance(outcome, Failed):
+                failures.append(outcome)
+            elif isinstance(outcome, Unstarted):
+                unstarted.append(outcome.claim.claim_id)
+        self._store_results(tx, last_stages)
+        self._store_stages(tx, earlier_stages, owner_of)
+        self._store_errors(tx, failures)
+        self.undo(tx, unstarted)
+
+        to_settle, still_held = self._announce(tx, {outcome.claim.number for outcome in outcomes})
+        if still_held:
+            left_over = [outcome for outcome in outcomes if outcome.claim.claim_id in still_held]
+            to_settle += self._end_left_over(tx, left_over)
+        return to_settle
+
+    def _announce(self, tx: TaskTransaction, numbers: Collection[int]) -> tuple[list[int], set[ClaimId]]:
+        """Notify others of the tasks' new states. Returns the tasks to settle, and the claims that have not ended."""
+        # The condition leaves out the usual task, which is done and which nothing waits for.
         rows = tx.for_tasks(
             f"SELECT is_watched, CASE WHEN holder = ? THEN claim END, {WAITING} FROM palm_tasks "
             "WHERE (is_watched = 1 OR holder IS NOT NULL OR finished_at IS NULL) AND number {numbers}",
@@ -262,50 +307,68 @@ class Claims:
         )
         tx.notify_waiting([waiting for _, _, *waiting in rows])
         tx.notify_finished(numbers)
-        to_settle, held = [], set()
-        for is_watched, held_claim, number, _, state, *_ in rows:
+        to_settle = []
+        still_held = set()
+        for is_watched, serial, number, _, state, *_ in rows:
             if is_watched and state not in ("ready", "scheduled"):
                 to_settle.append(number)
-            if held_claim is not None:
-                held.add((number, held_claim))
+            if serial is not None:
+                still_held.add((number, serial))
+        return to_settle, still_held
+
+    def _end_left_over(self, tx: TaskTransaction, outcomes: Sequence[Outcome]) -> list[int]:
+        """End the claims that have crashed, or whose tasks had ended before them. Returns the tasks to settle."""
         by_cause = defaultdict[str, list[ClaimId]](list)
-        for outcome in outcomes if held else ():
-            if outcome.claim.claim_id in held and not (isinstance(outcome, Failed) and outcome.is_running):
-                by_cause[outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED].append(outcome.claim.claim_id)
-                if isinstance(outcome, Finished) and outcome.is_once:
-                    self._store_late_results(tx, outcome)
-        return to_settle + [number for cause, claims in by_cause.items() for number in self.abandon(tx, claims, cause)]
+        for outcome in outcomes:
+            if isinstance(outcome, Failed) and outcome.is_running:  # the claim lasts until its function returns
+                continue
+            cause = outcome.cause if isinstance(outcome, Crashed) else PROCESS_DIED
+            by_cause[cause].append(outcome.claim.claim_id)
+            if isinstance(outcome, Finished) and outcome.is_once:
+                self._store_late_results(tx, outcome)
+        released = []
+        for cause, claims in by_cause.items():
+            released += self.abandon(tx, claims, cause)
+        return released
 
     def _store_results(self, tx: TaskTransaction, outcomes: Sequence[Finished]) -> None:
-        sql = (
-            f"UPDATE palm_tasks SET state = 'done', finished_at = ?, due_at = ? + keep_s, {_END_CLAIM}, {GO_HOME}, "
-            "resume_payload = NULL, result_count = ?, result_form = ?, result = "
-        )
-        groups = defaultdict[tuple[int, str], list[tuple[bytes, str, int, int]]](list)
+        # Tasks with the same count and form of results can share a statement.
+        groups = defaultdict[tuple[int, str], list[_Result]](list)
         for outcome in outcomes:
-            row = _packed(outcome.results), self._dispatcher, outcome.claim.number, outcome.claim.serial
-            groups[len(outcome.results), outcome.form].append(row)
-        for group, rows in groups.items():
-            shared = tx.now, tx.now, *group
-            results, _, numbers, serials = zip(*rows, strict=True)
-            sizes = list(map(len, results))
-            if tx.dialect == "sqlite" or len(rows) == 1 or sum(sizes) > MAX_JOINED_RESULTS_BYTES:
-                tx.raw.executemany(f"{sql}? WHERE {_IS_CURRENT}", [(*shared, *row) for row in rows])
-                continue
-            # One statement for all tasks costs a fraction of one for each. The results travel as one string of bytes.
-            # Without the CASE, the planner expects next to no row to have a holder, and joins in quadratic time.
-            tx.for_tasks(
-                f"{sql}SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
-                "serial, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
-                "CAST(? AS BIGINT[]), CAST(? AS INTEGER[])) AS listed (task, serial, size)) AS ended "
-                f"WHERE number = task AND CASE WHEN claim = serial THEN {_IS_RUNNING} AND holder = ? END "
-                "AND number {numbers}",
-                numbers,
-                *shared,
-                b"".join(results),
-                *(f"{{{','.join(map(str, column))}}}" for column in (numbers, serials, sizes)),
-                self._dispatcher,
-            )
+            result = _packed(outcome.results), self._dispatcher, outcome.claim.number, outcome.claim.serial
+            groups[len(outcome.results), outcome.form].append(result)
+        for (count, form), results in groups.items():
+            shared = tx.now, tx.now, count, form
+            total_bytes = sum(len(packed) for packed, _, _, _ in results)
+            if tx.dialect == "sqlite" or len(results) == 1 or total_bytes > MAX_JOINED_RESULTS_BYTES:
+                rows = [(*shared, *result) for result in results]
+                _update(tx, f"{_DONE}, result = ? WHERE {_IS_CURRENT}", rows)
+            else:
+                self._store_joined_results(tx, shared, results)
+
+    def _store_joined_results(self, tx: TaskTransaction, shared: Sequence[object], results: Sequence[_Result]) -> None:
+        """Store results in PostgreSQL with one statement, which costs a fraction of one for each task.
+
+        The results travel as one string of bytes, from which each row cuts its own. `shared` is for `_DONE`.
+        """
+        packed, _, numbers, serials = zip(*results, strict=True)
+        sizes = list(map(len, packed))
+        # Without the CASE, the planner expects next to no row to have a holder, and joins in quadratic time.
+        tx.for_tasks(
+            f"UPDATE palm_tasks SET {_DONE}, "
+            "result = SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
+            "serial, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
+            "CAST(? AS BIGINT[]), CAST(? AS INTEGER[])) AS listed (task, serial, size)) AS ended "
+            f"WHERE number = task AND CASE WHEN claim = serial THEN {_IS_RUNNING} AND holder = ? END "
+            "AND number {numbers}",
+            numbers,
+            *shared,
+            b"".join(packed),
+            _array_literal(numbers),
+            _array_literal(serials),
+            _array_literal(sizes),
+            self._dispatcher,
+        )
 
     def _store_stages(self, tx: TaskTransaction, outcomes: Sequence[Finished], owner_of: Callable[[Lane], str]) -> None:
         rows = []
@@ -324,44 +387,28 @@ class Claims:
     def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
         sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
         started_at = dict[int, float](tx.for_tasks(sql, [outcome.claim.number for outcome in outcomes]))
-        failed, overdue, retried, waiting, snoozed = list[Row](), list[Row](), list[Row](), list[Row](), list[Row]()
+        rows_by_change: dict[str, list[Row]] = {change: [] for change in _CHANGES_AFTER_ERRORS}
         for outcome in outcomes:
-            claim, error, retry, is_running, is_past_once = outcome
-            entry = encode_try(
-                tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(claim.number)
-            )
-            last = "" if outcome.is_snooze else entry, self._dispatcher, *claim.claim_id
-            if retry is None:
-                row = *tx.failure_values(error), NOWHERE if is_past_once else None, *last
-                (overdue if is_running else failed).append(row)
-            else:
-                stored = tx.now + retry.delay / 1e9, retry.tries, retry.stage, retry.payload
-                row = *stored, FAILED_STAGE if is_past_once else None, *last
-                if outcome.is_snooze:
-                    snoozed.append((stored[0], *row))
-                elif retry.tries == claim.failed_tries:  # a wait for a deploy, so the function has not started
-                    waiting.append(row)
-                else:
-                    retried.append(row)
-        shared = f"replay_from = COALESCE(?, replay_from), history = history || ? WHERE {_IS_CURRENT}"
-        fail = f"{FAIL}, failed_tries = 0, resume_payload = CASE WHEN replay_from IS NOT NULL THEN resume_payload END"
-        _update(tx, f"{fail}, {shared}", overdue)
-        _update(tx, f"{fail}, {_END_CLAIM}, {shared}", failed)
-        delay = (
-            "state = 'scheduled', due_at = ?, failed_tries = ?, resume_stage = ?, is_split = 0, "
-            f"resume_payload = COALESCE(?, resume_payload), {_END_CLAIM}"
-        )
-        _update(tx, f"{delay}, start_by = NULL, crashes = 0, {shared}", retried)
-        snooze = f"not_before = ?, {delay}, attempts = attempts - 1"  # see `IS_SNOOZED`
-        _update(tx, f"{snooze}, start_by = NULL, crashes = 0, {shared}", snoozed)
-        _update(tx, f"{delay}, {shared}", waiting)
+            change, values = _change_after_error(tx, outcome)
+            entry = ""
+            if not outcome.is_snooze:
+                instance = getattr(outcome.error, "instance", self._dispatcher)
+                entry = encode_try(tx.now, instance, outcome.error, started_at.get(outcome.claim.number))
+            row = *values, _replay_from(outcome), entry, self._dispatcher, *outcome.claim.claim_id
+            rows_by_change[change].append(row)
+        shared = "replay_from = COALESCE(?, replay_from), history = history || ?"
+        for change, rows in rows_by_change.items():
+            _update(tx, f"{change}, {shared} WHERE {_IS_CURRENT}", rows)
 
     def _store_late_results(self, tx: TaskTransaction, outcome: Finished) -> None:
         """Commit an at-most-once stage that has finished after a cancellation, so that a replay does not repeat it."""
-        changes, values = _NEXT_STAGE, _next_stage(outcome)
+        values: Sequence[object]
         if outcome.is_final:
             changes = "result_count = ?, result_form = ?, result = ?"
             values = len(outcome.results), outcome.form, _packed(outcome.results)
+        else:
+            changes = _NEXT_STAGE
+            values = _next_stage(outcome)
         row = *values, self._dispatcher, *outcome.claim.claim_id
         _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {_IS_HELD}", [row])
         blocking.finish_with_late_results(tx, [outcome.claim.number])
@@ -393,8 +440,9 @@ class Claims:
         crash if there is a `cause`.
         """
         rows = [(self._dispatcher, *claim) for claim in claims]
-        for row in rows if cause else ():
-            self._count_crashes(tx, cause, _IS_CURRENT, *row)
+        if cause:
+            for row in rows:
+                self._count_crashes(tx, cause, _IS_CURRENT, *row)
         _update(tx, f"state = 'ready', start_by = NULL WHERE {_IS_CURRENT}", rows)
 
     def held(self, tx: TaskTransaction, *, locks: bool = False) -> dict[ClaimId, bool]:
@@ -425,7 +473,8 @@ class Claims:
 
     def recall(self, tx: TaskTransaction, server: str) -> None:
         """Take back the tasks whose later stages wait for `server`, because it has no dispatcher that runs them."""
-        is_away, values = "namespace = ? AND first_server = ? AND server = ?", (*self._server_key, server)
+        is_away = "namespace = ? AND first_server = ? AND server = ?"
+        values = *self._server_key, server
         self._count_crashes(tx, PROCESS_DIED, f"{is_away} AND state = 'running' AND dispatcher {_IS_GONE}", *values)
         sql = f"SELECT number FROM palm_tasks WHERE {is_away} AND state <> 'running' LIMIT {MAX_SWEEP_TASKS}"
         tx.update_waiting(GO_HOME, first_column(tx.execute(f"{sql} {tx.skip_locked}", values)))
@@ -437,18 +486,22 @@ class Claims:
             values,
         )
         lost = FateUnknown(cause)
+        tasks_of = Counter(dispatcher for _, _, _, dispatcher, _ in rows)
+        entries = []
+        errors = {}
+        for number, crashes, id, dispatcher, started_at in rows:
+            entries.append((encode_try(tx.now, dispatcher, lost, started_at), number))
+            is_shared = cause == PROCESS_DIED and tasks_of[dispatcher] > 1
+            max_crashes = MAX_SHARED_CRASHES if is_shared else MAX_CRASHES
+            if crashes >= max_crashes:
+                errors[number] = _dead_letter(id, crashes, cause)
+        # A claim of an earlier release has no holder. It loses the serial number, which `_TO_CLAIM` then notices.
         _update(
             tx,
             "crashes = crashes + 1, claim = CASE WHEN holder = dispatcher THEN claim END, history = history || ? "
             "WHERE number = ?",
-            [(encode_try(tx.now, dispatcher, lost, start), number) for number, _, _, dispatcher, start in rows],
+            entries,
         )
-        tasks_of = Counter(dispatcher for _, _, _, dispatcher, _ in rows)
-        errors = {}
-        for number, count, id, dispatcher, _ in rows:
-            is_shared = cause == PROCESS_DIED and tasks_of[dispatcher] > 1
-            if count >= (MAX_SHARED_CRASHES if is_shared else MAX_CRASHES):
-                errors[number] = _dead_letter(id, count, cause)
         tx.fail(errors)
         state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
         tx.update_waiting(state, first_column(rows), where="finished_at IS NULL")
@@ -474,9 +527,13 @@ class Claims:
             "ORDER BY state = 'suspect', number LIMIT 1",
             [*self._server_key, *[tx.now - SUSPECT_TURN_S] * 2],
         )
-        if rows and rows[0][0] == "suspect":
+        if not rows:
+            return
+        [(state, number)] = rows
+        if state == "suspect":  # one that has its turn would have been sorted first
             sql = f"SELECT number FROM palm_tasks WHERE number = ? AND state = 'suspect' {tx.skip_locked}"
-            tx.update_waiting("state = 'ready', due_at = ?", first_column(tx.execute(sql, [rows[0][1]])), tx.now)
+            locked = first_column(tx.execute(sql, [number]))
+            tx.update_waiting("state = 'ready', due_at = ?", locked, tx.now)
 
 
 def earliest_ready_at(tx: TaskTransaction, ordered_tasks: str, values: list[object]) -> float:
@@ -522,13 +579,44 @@ def _by_serial(claims: Iterable[ClaimId]) -> dict[int, list[int]]:
 
 def _placement(lane: Lane, server: str) -> tuple[str, str | None]:
     """Return the columns `server` and `first_server` for the lane's tasks while that server has them."""
-    return server, None if server == lane.queue.server else lane.queue.server
+    if server == lane.queue.server:
+        return server, None
+    return server, lane.queue.server
+
+
+def _change_after_error(tx: TaskTransaction, outcome: Failed) -> tuple[str, Sequence[object]]:
+    """Return the SQL assignments that store an error, and their parameters."""
+    retry = outcome.retry
+    if retry is None:
+        change = _FAIL_WHILE_RUNNING if outcome.is_running else _FAIL_AND_END_CLAIM
+        return change, tx.failure_values(outcome.error)
+    due_at = tx.now + retry.delay / 1e9
+    values = due_at, retry.tries, retry.stage, retry.payload
+    if outcome.is_snooze:
+        return _SNOOZE, (due_at, *values)
+    if retry.tries == outcome.claim.failed_tries:  # a wait for a deploy, so the function has not started
+        return _DELAY, values
+    return _RETRY, values
+
+
+def _replay_from(outcome: Failed) -> str | None:
+    """Return the column's new value, which keeps a replay from repeating an at-most-once stage, or None for none."""
+    if not outcome.is_past_once:
+        return None
+    # Only a retry comes with the input of the stage that has failed.
+    return NOWHERE if outcome.retry is None else FAILED_STAGE
 
 
 def _next_stage(outcome: Finished) -> tuple[object, ...]:
     """Return the parameters of `_NEXT_STAGE`."""
     results = outcome.results
-    return outcome.next_stage, _packed(results), int(len(results) > 1), FAILED_STAGE if outcome.is_once else None
+    is_split = len(results) > 1
+    replay_from = FAILED_STAGE if outcome.is_once else None
+    return outcome.next_stage, _packed(results), int(is_split), replay_from
+
+
+def _array_literal(numbers: Iterable[int]) -> str:
+    return "{" + ",".join(map(str, numbers)) + "}"
 
 
 def _packed(results: Sequence[bytes]) -> bytes:
@@ -537,7 +625,8 @@ def _packed(results: Sequence[bytes]) -> bytes:
 
 def _dead_letter(id: str, crashes: int, cause: str) -> DeadLettered:
     hint = "If its function can crash, or holds the GIL for seconds and so stops the heartbeats, give it process=True"
+    if cause != PROCESS_DIED:
+        hint = f"The last time, {cause}"
     return DeadLettered(
-        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while running it. "
-        + (hint if cause == PROCESS_DIED else f"The last time, {cause}")
+        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while running it. {hint}"
     )

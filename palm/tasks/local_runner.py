@@ -307,7 +307,9 @@ class LocalRunner:
                 outcomes.append(outcome)
         ran = len(claims) - statuses.count(Status.CANCELLED) - statuses.count(Status.BUSY)
         state.pace.remove(len(claims), ran, self._host.now())
-        failures = [one for one in outcomes if type(one) is Failed and not one.is_snooze] if finished.statuses else []
+        failures = []
+        if finished.statuses:  # otherwise all have succeeded
+            failures = [outcome for outcome in outcomes if type(outcome) is Failed and not outcome.is_snooze]
         self._count_failures(state.lane.target.function, failures, ran)
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         self._end(outcomes)

@@ -114,10 +114,11 @@ class TaskInfo:
         """
         convert = convert_error or _error_fields
         values = {name: getattr(self, name) for name in self.__slots__}
-        tries = [
-            {name: getattr(one, name) for name in one.__slots__} | {"error": one.error and convert(one.error)}
-            for one in self.tries
-        ]
+        tries = []
+        for entry in self.tries:
+            fields = {name: getattr(entry, name) for name in entry.__slots__}
+            fields["error"] = entry.error and convert(entry.error)
+            tries.append(fields)
         return values | {"error": self.error and convert(self.error), "tries": tries}
 
 

@@ -61,74 +61,101 @@ class RemoteRunner:
         self._used_at: dict[Lane, int] = {}
         self._dispatchers: Mapping[str, Member] = {}
         self._unlisted_since: dict[Peer, float] = {}
+        """Since when (ns) the journal has not listed each instance, or infinity if it ever has."""
         self._without_dispatcher: set[Peer] = set()
 
     def on_roster(self, dispatchers: Mapping[str, Member]) -> None:
         """Take note of the journal's dispatchers, this one included, and close idle jobs."""
-        now, instances = self._engine.host.now(), [link.instance for link in self._engine.node.instances()]
+        now = self._engine.host.now()
         self._dispatchers = dispatchers
-        # An instance whose dispatcher was taken for dead does not count as having none.
-        self._unlisted_since = {
-            one.peer: inf if one.peer in dispatchers else self._unlisted_since.get(one.peer, now) for one in instances
-        }
-        self._without_dispatcher = {peer for peer, since in self._unlisted_since.items() if now - since >= UNLISTED_NS}
-        for key, job in list(self._jobs.items()):
-            if not job.pace.unfinished and now - self._used_at[key[0]] > IDLE_TIMEOUT_NS:
-                self._jobs.pop(key).end()
+        self._find_instances_without_dispatcher(now)
+        for (lane, length), job in list(self._jobs.items()):
+            if not job.pace.unfinished and now - self._used_at[lane] > IDLE_TIMEOUT_NS:
+                self._jobs.pop((lane, length)).end()
+
+    def _find_instances_without_dispatcher(self, now: int) -> None:
+        unlisted_since: dict[Peer, float] = {}
+        for link in self._engine.node.instances():
+            peer = link.instance.peer
+            if peer in self._dispatchers:
+                # If its dispatcher is taken for dead later, the instance must not count as having none.
+                unlisted_since[peer] = inf
+            else:
+                unlisted_since[peer] = self._unlisted_since.get(peer, now)
+        self._unlisted_since = unlisted_since
+        self._without_dispatcher = {peer for peer, since in unlisted_since.items() if now - since >= UNLISTED_NS}
 
     def has_helpers(self) -> bool:
         """Whether this server has an instance without a dispatcher."""
-        instances = (link.instance for link in self._engine.node.instances())
-        return any(one.server == self._server and one.peer in self._without_dispatcher for one in instances)
+        for link in self._engine.node.instances():
+            if link.instance.server == self._server and link.instance.peer in self._without_dispatcher:
+                return True
+        return False
 
     def plan(self, lanes: Collection[Lane]) -> dict[Lane, Plan]:
         """Return the plans of these lanes, except those that wait for a server or a function."""
         plans = {}
         for lane in lanes:
             rest = self._job(lane, _rest_of(lane))
+            if isinstance(rest.error, NoSuchFunction):  # a deploy may still bring it
+                continue
             if rest.error is not None:
-                if not isinstance(rest.error, NoSuchFunction):
-                    plans[lane] = Plan(False, MAX_AHEAD, False, False)
+                # The tasks are claimed only so that `send` can fail them.
+                plans[lane] = Plan(is_stagewise=False, room=MAX_AHEAD, has_once=False, is_once=False)
             elif rest.is_ready:
                 section = self._section(lane, rest)
-                room = self._room(lane, rest, section)
-                if room and (job := self._job(lane, section)):
-                    room = max(0, room + self._ahead(job, room) - job.pace.unfinished) if job.is_ready else 0
                 plans[lane] = Plan(
-                    not self._is_whole(lane, rest), room, rest.has_once(rest.route), rest.has_once(section)
+                    is_stagewise=not self._is_whole(lane, rest),
+                    room=self._room(lane, rest, section),
+                    has_once=rest.has_once(rest.route),
+                    is_once=rest.has_once(section),
                 )
         return plans
 
     def missing_functions(self) -> dict[Lane, tuple[PalmError, float]]:
         """Return the error of each lane whose function no instance has, and for how many seconds that has been so."""
-        return {
-            lane: (job.error, (self._engine.host.now() - job.opened_at) / 1e9)
-            for (lane, _), job in self._jobs.items()
-            if isinstance(job.error, NoSuchFunction)
-        }
+        missing: dict[Lane, tuple[PalmError, float]] = {}
+        for (lane, _), job in self._jobs.items():
+            if isinstance(job.error, NoSuchFunction):
+                missing_s = (self._engine.host.now() - job.opened_at) / 1e9
+                missing[lane] = job.error, missing_s
+        return missing
 
     def send(self, lane: Lane, claims: Sequence[Claim], lease_until: int) -> None:
+        """Send new claims to the instances, or undo them if the dispatcher's lease has run out meanwhile."""
         if self._engine.host.now() >= lease_until:
             self._on_ended(list(map(Unstarted, claims)))
             return
         rest = self._job(lane, _rest_of(lane))
-        job = rest if rest.error else self._job(lane, self._section(lane, rest))
+        job = rest
+        if rest.error is None:
+            job = self._job(lane, self._section(lane, rest))
         if job.error is not None:
             self._on_ended([Failed(claim, job.error) for claim in claims])
             self._jobs.pop((lane, len(job.route))).end()  # a new instance may accept the next tasks
             return
-        # Do not leave the choice to the client, which could pick an instance that claims its own tasks.
-        for link in () if self._is_whole(lane, rest) else self._targets(lane, rest):
-            room = _slots(link, lane.target) - job.count_sent_to(link.instance.peer)
-            if link.instance.accepts_messages and (count := max(0, room) + self._ahead(job, 1)) and claims:
-                job.send(claims[:count], link)
-                claims = claims[count:]
+        if not self._is_whole(lane, rest):
+            # Do not leave the choice to the client, which could pick an instance that claims its own tasks.
+            claims = self._fill(self._targets(lane, rest), job, lane.target, claims)
         if claims:
             job.send(claims, None)
 
+    def _fill(self, links: Sequence[Link], job: RouteJob, stage: Stage, claims: Sequence[Claim]) -> Sequence[Claim]:
+        """Send each instance as many of the claims as it has room for, and return the rest."""
+        for link in links:
+            if not link.instance.accepts_messages:
+                continue
+            free_slots = max(0, _slots(link, stage) - job.count_sent_to(link.instance.peer))
+            count = free_slots + self._ahead(job, 1)
+            if count and claims:
+                job.send(claims[:count], link)
+                claims = claims[count:]
+        return claims
+
     def count(self, outcomes: Sequence[Outcome]) -> None:
         """Add stored outcomes, wherever their stages ran, to the counts by route that the client reports."""
-        for (lane, field), number in Counter((one.claim.lane, counted_as(one)) for one in outcomes).items():
+        counts = Counter((outcome.claim.lane, counted_as(outcome)) for outcome in outcomes)
+        for (lane, field), number in counts.items():
             if field:
                 self._engine.tally.add(lane.queue.route, RouteCounts(**{field: number}))
 
@@ -140,60 +167,100 @@ class RemoteRunner:
         """Return the claims that may have started, and whether each covers an at-most-once stage."""
         for job in self._jobs.values():
             job.undo_unsent()
-        return [(claim, job.has_once(job.route)) for job in self._jobs.values() for claim in job.claims]
+        unfinished = []
+        for job in self._jobs.values():
+            is_once = job.has_once(job.route)
+            unfinished += [(claim, is_once) for claim in job.claims]
+        return unfinished
 
     def _job(self, lane: Lane, route: Route) -> RouteJob:
-        key, now = (lane, len(route)), self._engine.host.now()
+        """Return the lane's job for these stages, and open one if necessary."""
+        key = lane, len(route)
+        now = self._engine.host.now()
         self._used_at[lane] = now
-        if (job := self._jobs.get(key)) is not None and not job.pace.unfinished:
-            # A job checks its route only when it is opened.
-            is_outdated = job.lacks_function != isinstance(job.error, NoSuchFunction)
-            if isinstance(job.error, JobCancelled) or (is_outdated and now - job.opened_at > REOPEN_NS):
-                self._jobs.pop(key).end()
+        if key in self._jobs and _must_reopen(self._jobs[key], now):
+            self._jobs.pop(key).end()
         if key not in self._jobs:
             self._jobs[key] = RouteJob(self._engine, lane, route, self._on_ended)
         return self._jobs[key]
 
     def _is_whole(self, lane: Lane, rest: RouteJob) -> bool:
         """Whether the rest of the route must run as one. A sink that joins messages must see how they were split."""
-        joins = (link.instance.join for stage in rest.route for link in rest.links(stage))
-        return bool(lane.is_split) or isinstance(rest.route, Branching) or not {"", "arrival"}.issuperset(joins)
+        if lane.is_split or isinstance(rest.route, Branching):
+            return True
+        for stage in rest.route:
+            for link in rest.links(stage):
+                if link.instance.join not in ("", "arrival"):
+                    return True
+        return False
 
     def _section(self, lane: Lane, rest: RouteJob) -> Route:
+        """Return the stages that one claim covers."""
         return rest.route if self._is_whole(lane, rest) else rest.route[:1]
 
     def _targets(self, lane: Lane, rest: RouteJob) -> list[Link]:
         """Return the instances that can run the lane's stage, and do not claim it themselves."""
-        function, is_whole = lane.target.function, self._is_whole(lane, rest)
-        return [
-            link
-            for link in rest.links(lane.target)
-            if link.instance.has_function(function) and link.instance.role != "leader"
-            if not (link.draining or link.cannot_run(function))
-            if is_whole or self._needs_client(lane, link.instance.peer)
-        ]
+        function = lane.target.function
+        is_whole = self._is_whole(lane, rest)
+        targets = []
+        for link in rest.links(lane.target):
+            if not link.instance.has_function(function) or link.instance.role == "leader":
+                continue
+            if link.draining or link.cannot_run(function):
+                continue
+            # No instance claims the rest of a route as a whole.
+            if is_whole or self._needs_client(lane, link.instance.peer):
+                targets.append(link)
+        return targets
 
     def _needs_client(self, lane: Lane, peer: Peer) -> bool:
-        if (member := self._dispatchers.get(peer)) is None:
+        """Whether the instance gets the lane's tasks only if they are sent to it."""
+        member = self._dispatchers.get(peer)
+        if member is None:
             return peer in self._without_dispatcher
         if member.claimable is None:  # an earlier release claims the first stage by itself
             return member.server != self._server
         return member.exits_at is None and not member.can_claim(lane)
 
     def _room(self, lane: Lane, rest: RouteJob, section: Route) -> int:
+        """Return how many more claims to send for the stages of `section`."""
+        slots = self._share_of_slots(lane, rest, section)
+        if not slots:
+            return 0
+        job = self._job(lane, section)
+        if not job.is_ready:
+            return 0
+        return max(0, slots + self._ahead(job, slots) - job.pace.unfinished)
+
+    def _share_of_slots(self, lane: Lane, rest: RouteJob, section: Route) -> int:
         """Return this dispatcher's share of the slots that the instances have for the stages of `section`."""
         slots = sum(_slots(link, lane.target) for link in self._targets(lane, rest))
         if not slots or not all(map(rest.links, section)):
             return 0
-        slots += sum(_slots(link, stage) for stage in section[1:] for link in rest.links(stage))
-        return ceil(slots / max(1, sum(member.server == self._server for member in self._dispatchers.values())))
+        for stage in section[1:]:
+            slots += sum(_slots(link, stage) for link in rest.links(stage))
+        dispatchers = sum(member.server == self._server for member in self._dispatchers.values())
+        return ceil(slots / max(1, dispatchers))
 
     def _ahead(self, job: RouteJob, slots: int) -> int:
-        return 0 if job.has_once(job.route) else job.pace.ahead(slots, self._engine.host.now())
+        """Return how many claims to send beyond the free slots."""
+        if job.has_once(job.route):  # a crash would fail the waiting ones too, with `FateUnknown`
+            return 0
+        return job.pace.ahead(slots, self._engine.host.now())
 
     def _on_ended(self, outcomes: list[Outcome]) -> None:
         self.outcomes.extend(outcomes)
         self._wake()
+
+
+def _must_reopen(job: RouteJob, now: int) -> bool:
+    """Whether to replace an idle job. It checks its route only when it is opened, and so misses a deploy."""
+    if job.pace.unfinished:
+        return False
+    if isinstance(job.error, JobCancelled):
+        return True
+    is_outdated = job.lacks_function != isinstance(job.error, NoSuchFunction)
+    return is_outdated and now - job.opened_at > REOPEN_NS
 
 
 def _rest_of(lane: Lane) -> Route:

@@ -59,81 +59,102 @@ class RouteJob:
         """The unfinished claims, by the sequence numbers of their unfinished messages."""
         self._next_sequence = 0
         self._number = engine.new_number()
-        # Only a whole message can be resumed at a stage, and only the first stage of a route with branches.
-        stored_stages = 0 if lane.is_split else 1 if isinstance(route, Branching) else len(route)
         spec = JobSpec(
             route=route,
+            # The dispatcher limits what it claims, so the job's window must never hold a message back.
             window=1 << 24,
             window_bytes=1 << 62,
             at_most_once=True,
             is_hidden=True,
             priority=lane.queue.priority,
-            metadata=encode_task_metadata(stored_stages=stored_stages),
+            metadata=encode_task_metadata(stored_stages=_resumable_stages(lane, route)),
         )
         engine.open(self._number, self, spec)
 
     @property
     def claims(self) -> list[Claim]:
-        return [sent.claim for sent in dict.fromkeys(self._sent.values())]
+        return [sent.claim for sent in self._unfinished()]
 
     @property
     def lacks_function(self) -> bool:
         """Whether a server on the route is running, but none of its instances has the function."""
-        found = ([link.instance.has_function(stage.function) for link in self.links(stage)] for stage in self.route)
-        return any(answers and not any(answers) for answers in found)
+        for stage in self.route:
+            links = self.links(stage)
+            if links and not any(link.instance.has_function(stage.function) for link in links):
+                return True
+        return False
 
     def links(self, stage: Stage) -> list[Link]:
         return [link for link in self._engine.node.instances() if link.instance.server == stage.server]
 
     def has_once(self, stages: Collection[Stage]) -> bool:
         """Whether one of these stages is at-most-once."""
-        return any(stage.function in link.instance.once for stage in stages for link in self.links(stage))
+        for stage in stages:
+            for link in self.links(stage):
+                if stage.function in link.instance.once:
+                    return True
+        return False
 
     def count_sent_to(self, peer: Peer) -> int:
         return sum(sent.peer == peer for sent in self._sent.values())
 
     def send(self, claims: Sequence[Claim], link: Link | None) -> None:
         """Send claims, over `link` if it is given."""
-        engine, lane, first = self._engine, self._lane, self._next_sequence
-        form = StringForm.OTHER if lane.stage else engine.directory.declared(self.route[0]).argument
-        # The store tells the increments of two stages apart by the rest of their route, which a section lacks.
-        section = "" if lane.stage + len(self.route) == len(lane.queue.route) else f" {lane.stage}"
+        engine = self._engine
+        first = self._next_sequence
+        # The input of a later stage is an earlier one's result, which needs no conversion.
+        form = StringForm.OTHER
+        if not self._lane.stage:
+            form = engine.directory.declared(self.route[0]).argument
         self.pace.add(len(claims), engine.host.now())
         engine.node.jobs[self._number].preferred_link = link
+        peer = link.instance.peer if link else None
         for claim in claims:
-            payloads = [convert(claim.payload, StringForm(claim.form), form)]
-            parts: Sequence[int | None] = [None]
-            if lane.is_split:
-                payloads = msgspec.msgpack.decode(claim.payload)
-                parts = range(len(payloads))
-            sequences = range(self._next_sequence, self._next_sequence + len(payloads))
-            self._next_sequence = sequences.stop
-            self._sent.update(dict.fromkeys(sequences, _Sent(claim, sequences, link.instance.peer if link else None)))
-            metadata = [
-                claim.message_metadata()
-                + encode_task_metadata(
-                    id=claim.id if part is None else f"{claim.id}#{part}",
-                    origin=claim.origin + section,
-                    start_by=claim.start_by,
-                    first_stage=lane.stage,
-                    part=part,
-                )
-                for part in parts
-            ]
-            engine.offer(self._number, payloads, metadata=metadata, tries=claim.failed_tries)
+            self._send_claim(claim, form, peer)
         sequences = range(first, self._next_sequence)
         engine.host.call_at(engine.host.now() + SEND_NS, lambda: self.undo_unsent(sequences))
 
+    def _send_claim(self, claim: Claim, form: StringForm, peer: Peer | None) -> None:
+        """Send one message for the claim, or one for each part if its task was split."""
+        if self._lane.is_split:
+            payloads = msgspec.msgpack.decode(claim.payload)
+            metadata = [self._metadata_for(claim, part) for part in range(len(payloads))]
+        else:
+            payloads = [convert(claim.payload, StringForm(claim.form), form)]
+            metadata = [self._metadata_for(claim, None)]
+        sequences = range(self._next_sequence, self._next_sequence + len(payloads))
+        self._next_sequence = sequences.stop
+        sent = _Sent(claim, sequences, peer)
+        for sequence in sequences:
+            self._sent[sequence] = sent
+        self._engine.offer(self._number, payloads, metadata=metadata, tries=claim.failed_tries)
+
+    def _metadata_for(self, claim: Claim, part: int | None) -> bytes:
+        lane = self._lane
+        origin = claim.origin
+        if lane.stage + len(self.route) != len(lane.queue.route):
+            # The store tells the increments of two stages apart by the rest of their route, which a section lacks.
+            origin += f" {lane.stage}"
+        id = claim.id if part is None else f"{claim.id}#{part}"
+        # Concatenating encoded protobuf messages merges their fields, and the later value wins.
+        return claim.message_metadata() + encode_task_metadata(
+            id=id, origin=origin, start_by=claim.start_by, first_stage=lane.stage, part=part
+        )
+
     def undo_unsent(self, sequences: Collection[int] | None = None) -> None:
         """Undo the claims, among those with these messages, that no instance has accepted."""
-        if (job := self._engine.node.jobs.get(self._number)) is None:
+        job = self._engine.node.jobs.get(self._number)
+        if job is None:
             return
-        unsent = [
-            sent
-            for sent in dict.fromkeys(map(self._sent.get, self._sent if sequences is None else sequences))
-            if sent is not None and not sent.ended
-            if all(job.open_messages[one].link is None and one not in job.maybe_started for one in sent.sequences)
-        ]
+
+        def is_unsent(sequence: int) -> bool:
+            return job.open_messages[sequence].link is None and sequence not in job.maybe_started
+
+        unsent = []
+        for sent in self._unfinished(sequences):
+            # A claim can be undone only as a whole, so one part that may have run rules it out.
+            if not sent.ended and all(map(is_unsent, sent.sequences)):
+                unsent.append(sent)
         self._cancel(unsent, Unstarted)
 
     def revoke(self, claims: Collection[ClaimId]) -> None:
@@ -141,21 +162,39 @@ class RouteJob:
         a key and one stage to go is therefore left to finish.
         """
         self.undo_unsent([sequence for sequence, sent in self._sent.items() if sent.claim.claim_id in claims])
-        revoked = [sent for sent in dict.fromkeys(self._sent.values()) if sent.claim.claim_id in claims]
-        self._cancel([sent for sent in revoked if sent.claim.key is None or len(self.route) > 1], Released)
+        to_cancel = []
+        for sent in self._unfinished():
+            must_finish = sent.claim.key is not None and len(self.route) == 1
+            if sent.claim.claim_id in claims and not must_finish:
+                to_cancel.append(sent)
+        self._cancel(to_cancel, Released)
+
+    def _unfinished(self, sequences: Collection[int] | None = None) -> list[_Sent]:
+        """List each unfinished claim once, or only those with one of these messages."""
+        if sequences is None:
+            sequences = self._sent
+        found = [self._sent[sequence] for sequence in sequences if sequence in self._sent]
+        return list(dict.fromkeys(found))
 
     def _cancel(self, claims: Sequence[_Sent], outcome: Callable[[Claim], Outcome]) -> None:
-        if claims:
-            sequences = [sequence for sent in claims for sequence in sent.sequences if self._sent.pop(sequence, None)]
-            self.pace.remove(len(claims), 0, self._engine.host.now())
-            self._engine.cancel(self._number, tuple(sequences))
-            self._on_ended([outcome(sent.claim) for sent in claims])
+        if not claims:
+            return
+        open_sequences = []
+        for sent in claims:
+            for sequence in sent.sequences:
+                if sequence in self._sent:  # other parts may have ended already
+                    del self._sent[sequence]
+                    open_sequences.append(sequence)
+        self.pace.remove(len(claims), 0, self._engine.host.now())
+        self._engine.cancel(self._number, tuple(open_sequences))
+        self._on_ended([outcome(sent.claim) for sent in claims])
 
     def end(self) -> None:
         self._engine.cancel(self._number)
 
     def _outcome_of(self, sent: _Sent) -> Outcome:
-        claim, route, is_once = sent.claim, self.route, self.has_once(self.route)
+        """Join the results of a claim's messages in order. The first that has failed decides for all."""
+        is_once = self.has_once(self.route)
         results: list[bytes] = []
         for _, (status, payload) in sorted(sent.ended.items()):
             if status == Status.OK and isinstance(payload, bytes):
@@ -163,20 +202,32 @@ class RouteJob:
             elif status == Status.MANY and isinstance(payload, tuple):
                 results += payload  # type: ignore[arg-type]  # a client has `Results`
             else:
-                outcome = outcome_of_failure(claim, status, payload, route, is_once=is_once)
-                return self._with_stage(outcome, sent) if isinstance(outcome, Failed) else outcome
-        form = form_of_results(self._engine.directory, route).value
-        return Finished(claim, results, form, self._lane.stage + len(route), is_once)
+                outcome = outcome_of_failure(sent.claim, status, payload, self.route, is_once=is_once)
+                if isinstance(outcome, Failed):
+                    return self._with_stage(outcome, sent)
+                return outcome
+        form = form_of_results(self._engine.directory, self.route).value
+        next_stage = self._lane.stage + len(self.route)
+        return Finished(sent.claim, results, form, next_stage, is_once)
 
     def _with_stage(self, failed: Failed, sent: _Sent) -> Failed:
         """Add what follows from the stage that raised: where to retry, and whether an at-most-once stage is over."""
-        error, retry, finished = failed.error, failed.retry, self.route[:0]
-        if any(status in (Status.OK, Status.MANY) for status, _ in sent.ended.values()):
-            finished = self.route
-        elif isinstance(error, HandlerFailed) and (stage := Stage(error.server, error.function)) in self.route:
-            finished = self.route[: self.route.index(stage)]
-        retry = retry and retry._replace(stage=retry.stage + self._lane.stage)
+        retry = failed.retry
+        if retry is not None:
+            # The server has counted from the start of this job's route, and the journal counts from the task's.
+            retry = retry._replace(stage=retry.stage + self._lane.stage)
+        finished = self._finished_stages(failed.error, sent)
         return failed._replace(retry=retry, is_past_once=self.has_once(finished))
+
+    def _finished_stages(self, error: PalmError, sent: _Sent) -> Route:
+        """Return the stages that are known to have finished for at least one of the claim's messages."""
+        if any(status in (Status.OK, Status.MANY) for status, _ in sent.ended.values()):
+            return self.route
+        if isinstance(error, HandlerFailed):
+            failed_stage = Stage(error.server, error.function)
+            if failed_stage in self.route:
+                return self.route[: self.route.index(failed_stage)]
+        return self.route[:0]
 
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
@@ -192,19 +243,33 @@ class RouteJob:
         statuses = outcomes.statuses or [Status.OK] * len(outcomes.sequences)
         ended = []
         for sequence, payload, status in zip(outcomes.sequences, outcomes.payloads, statuses, strict=True):
-            if (sent := self._sent.pop(sequence, None)) is not None:
-                sent.ended[sequence] = status, payload
-                if len(sent.ended) == len(sent.sequences):
-                    ended.append(self._outcome_of(sent))
+            sent = self._sent.pop(sequence, None)
+            if sent is None:  # its claim was undone or revoked
+                continue
+            sent.ended[sequence] = status, payload
+            if len(sent.ended) == len(sent.sequences):
+                ended.append(self._outcome_of(sent))
         size = sum(map(results_bytes, outcomes.payloads, statuses))
-        self._engine.taken(self._number, len(statuses), statuses.count(Status.OK) + statuses.count(Status.MANY), size)
+        succeeded = statuses.count(Status.OK) + statuses.count(Status.MANY)
+        self._engine.taken(self._number, len(statuses), succeeded, size)
         self.pace.remove(len(ended), len(ended), self._engine.host.now())
         self._on_ended(ended)
 
     def ended(self, error: PalmError | None) -> None:
         self.error = error or JobCancelled("the job that carried the task was cancelled")
-        for stage in self.route if isinstance(error, BadRequest) else ():
-            if any(kind_named(link.instance.kind).reduces for link in self.links(stage)):
-                self.error = BadRequest(f"a task cannot use a reduction, which needs a whole job: {stage}")
+        if isinstance(error, BadRequest):
+            # The client's own error would speak of a job, which the user has never started.
+            for stage in self.route:
+                if any(kind_named(link.instance.kind).reduces for link in self.links(stage)):
+                    self.error = BadRequest(f"a task cannot use a reduction, which needs a whole job: {stage}")
         self._engine.close(self._number)
         self._on_ended([])
+
+
+def _resumable_stages(lane: Lane, route: Route) -> int:
+    """Return how many of the route's first stages can have their retries stored in the journal."""
+    if lane.is_split:  # only a whole message can be resumed at a stage
+        return 0
+    if isinstance(route, Branching):
+        return 1
+    return len(route)
