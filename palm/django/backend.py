@@ -29,7 +29,7 @@ from palm.errors import BadRequest, NoSuchTask, did_you_mean
 from palm.journal.urls import open_journal
 from palm.tasks.declared_schedules import DeclaredSchedule
 from palm.tasks.insertion import Insertion
-from palm.tasks.requests import KEEP_S, NewTask, Request, check_id, new_task, request_for
+from palm.tasks.requests import KEEP_S, EnqueueOptions, NewTask, check_id, new_task, request_for
 from palm.tasks.stored_tasks import StoredTask
 from palm.tasks.table import TaskTable, server_of
 
@@ -121,7 +121,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
             except Exception as error:  # importing the task can raise anything
                 yield checks.Error(f"task backend {self.alias!r}: schedule {name!r}: {error}", id="palm.E002")
 
-    def _store(self, request: Request, task: NewTask) -> str:
+    def _store(self, request: EnqueueOptions, task: NewTask) -> str:
         """Add a task as part of the current transaction, and return the id that stands for it."""
         table, connection = self._table(), connections[self.database]
         if isinstance(table.journal, DjangoJournal):
@@ -167,7 +167,7 @@ def schedule_of(backend: Backend, name: str) -> DeclaredSchedule:
     return declared_schedule(backend.alias, name, backend.options["SCHEDULES"][name], partial(prepare, backend))
 
 
-def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Request, NewTask]:
+def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[EnqueueOptions, NewTask]:
     """Validate a call, and return what the journal stores for it."""
     task = call.task
     backend.validate_task(task)
@@ -196,7 +196,9 @@ def _check_timeout(timeout: Any) -> None:
         raise ImproperlyConfigured(f"TIMEOUT is {timeout!r:.80}; it must be seconds above 0, up to a day") from None
 
 
-def _insert(table: TaskTable, request: Request, task: NewTask, *, is_callers: bool = False, adds: bool = False) -> str:
+def _insert(
+    table: TaskTable, request: EnqueueOptions, task: NewTask, *, is_callers: bool = False, adds: bool = False
+) -> str:
     """Add a task without looking up its `after`, which takes a lock that must not last for a user's transaction. With
     `adds`, no waiting task absorbs it.
     """
@@ -206,7 +208,7 @@ def _insert(table: TaskTable, request: Request, task: NewTask, *, is_callers: bo
         return insertion.run(tx)[0]
 
 
-def _insert_on_commit(table: TaskTable, request: Request, task: NewTask, database: str) -> str:
+def _insert_on_commit(table: TaskTable, request: EnqueueOptions, task: NewTask, database: str) -> str:
     """Add a task to a separate journal once the transaction has committed, and return the id to report for it now.
 
     No task can be held in another database. If the one that would absorb this task has started by the commit, this task

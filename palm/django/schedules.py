@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from palm.django.results import Call, task_at
 from palm.errors import did_you_mean
 from palm.tasks.declared_schedules import DeclaredSchedule
-from palm.tasks.requests import NewTask, Request
+from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.schedules import check_schedule_name, next_firing
 
 _KEYS: Mapping[str, tuple[Any, str]] = {
@@ -41,7 +41,7 @@ def check_entry(alias: str, name: str, entry: Any) -> None:
 
 
 def declared_schedule(
-    alias: str, name: str, entry: Any, prepare: Callable[[Call], tuple[Request, NewTask]]
+    alias: str, name: str, entry: Any, prepare: Callable[[Call], tuple[EnqueueOptions, NewTask]]
 ) -> DeclaredSchedule:
     """Import the task of a valid entry. Raises an exception if that fails, or the arguments do not fit."""
     call = Call(task_at(entry["task"]).using(backend=alias), list(entry.get("args", ())), entry.get("kwargs", {}))

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 from typing import Collection, NamedTuple
 
-from palm.tasks.requests import NewTask, Request
+from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.schedules import put_schedule
 from palm.tasks.transaction import TaskTransaction
 
@@ -26,7 +26,7 @@ class DeclaredSchedule(NamedTuple):
     name: str
     cron: str
     timezone: str
-    request: Request
+    request: EnqueueOptions
     task: NewTask
     overlap: bool
 
@@ -68,7 +68,9 @@ class Declarations:
         if owned == names:
             return
         sql = "SELECT declarations FROM palm_dispatchers WHERE namespace = ? AND seen_at > ?"
-        live = {one for (text,) in tx.execute(sql, [tx.namespace, tx.now - STALE_S]) for one in text.split()}
+        live: set[str] = set()
+        for (declarations,) in tx.execute(sql, [tx.namespace, tx.now - STALE_S]):
+            live.update(declarations.split())
         for name in sorted({*names, *owned}):  # in one order, so that two dispatchers cannot deadlock
             may_replace = name in self._new or stored.get(name) not in live
             if name not in names and owned[name] not in live:

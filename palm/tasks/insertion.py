@@ -19,7 +19,7 @@ from zlib import crc32
 from palm.journal.subscriptions import channel_id
 from palm.ports.journal import Dialect, Row, Transaction
 from palm.tasks.notices import CHECK, work_channel
-from palm.tasks.requests import NewTask, Request, Statement
+from palm.tasks.requests import EnqueueOptions, NewTask, Statement
 from palm.tasks.states import IS_PAST_KEEP
 from palm.tasks.transaction import listed_ids
 
@@ -55,7 +55,13 @@ class Insertion:
     """
 
     def __init__(
-        self, dialect: Dialect, namespace: str, request: Request, tasks: Sequence[NewTask], *, is_callers: bool = False
+        self,
+        dialect: Dialect,
+        namespace: str,
+        request: EnqueueOptions,
+        tasks: Sequence[NewTask],
+        *,
+        is_callers: bool = False,
     ) -> None:
         self._dialect = dialect
         self._namespace = namespace

@@ -29,7 +29,7 @@ from palm.runtime.client.route_text import route_text
 from palm.tasks import explanations, workers
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
-from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, in_chunks, request_for
+from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, TaskOptions, in_chunks, request_for
 from palm.tasks.schedules import Schedule, Schedules, check_schedule_name, timezone_name
 from palm.tasks.stored_tasks import StoredTask
 from palm.tasks.table import TaskTable, server_of
@@ -48,7 +48,7 @@ Value = TypeVar("Value")
 class PreparedTasks(NamedTuple):
     """The validated arguments of `enqueue` or `enqueue_many`. Iterating over `chunks` encodes the payloads."""
 
-    request: Request
+    request: EnqueueOptions
     chunks: Iterator[list[NewTask]]
     returns: Any
     connection: Any

@@ -94,7 +94,7 @@ class NewTask(NamedTuple):
     """The bytes that `unique=` compares instead of the payload, if the payload differs for each call."""
 
 
-class Request(NamedTuple):
+class EnqueueOptions(NamedTuple):
     """The validated options that the tasks of one `enqueue` or `enqueue_many` share."""
 
     queue: Queue
@@ -214,7 +214,7 @@ def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statemen
     """
     if dialect != "postgresql" or len(queue.key) <= 2_000:
         return []
-    [id], statements = Request(queue, 0).statements(dialect, namespace, [NewTask("", "", b"")])
+    [id], statements = EnqueueOptions(queue, 0).statements(dialect, namespace, [NewTask("", "", b"")])
     return [*statements, ("DELETE FROM palm_tasks WHERE namespace = ? AND id = ?", [(namespace, id)])]
 
 
@@ -259,7 +259,7 @@ def request_for(
     keep: Duration | None = KEEP_S,
     headers: Mapping[str, str] | None = None,
     trace: bytes = b"",
-) -> Request:
+) -> EnqueueOptions:
     """Validate the options of `enqueue`. Raises BadRequest if one is invalid."""
     if at is not None and delay is not None:
         raise BadRequest("a task takes either delay or at, not both")
@@ -274,7 +274,7 @@ def request_for(
     keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
     if keep_s < 0:
         raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
-    return Request(
+    return EnqueueOptions(
         queue_for(route, check_priority(priority)),
         keep_s,
         0.0 if delay is None else max(0.0, _seconds("delay", delay)),

@@ -24,7 +24,7 @@ from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
-from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
+from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, check_id, index_probe
 from palm.tasks.transaction import TaskTransaction
 from palm.wire.metadata import decode_metadata, encode_metadata
 
@@ -109,7 +109,7 @@ class Schedules:
         self._namespace = namespace
 
     def put(
-        self, name: str, cron: str, timezone: str, request: Request, task: NewTask, overlap: bool = True
+        self, name: str, cron: str, timezone: str, request: EnqueueOptions, task: NewTask, overlap: bool = True
     ) -> Schedule:
         """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
         zone has changed.
@@ -154,7 +154,7 @@ def put_schedule(
     name: str,
     cron: str,
     timezone: str,
-    request: Request,
+    request: EnqueueOptions,
     task: NewTask,
     overlap: bool,
     declaration: str = "",
@@ -225,7 +225,7 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str) -> No
             key = None if stored_server == server else SCHEDULE_KEY + name
             if key is None or not tx.execute(_IS_BUSY, [namespace, key, namespace, key, namespace, last_task or ""]):
                 last_task = _task_id(name, due_at)
-                request = Request(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
+                request = EnqueueOptions(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
                 Insertion(tx.dialect, namespace, request, [NewTask(last_task, form, payload)]).run(tx.raw)
                 tx.remind(server, f"{CHECK} 0" if key else "")  # in case this dispatcher gets no notifications
         sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"

@@ -32,7 +32,7 @@ from palm.tasks.records import (
     parse_queue,
     route_pattern,
 )
-from palm.tasks.requests import NewTask, Request
+from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
 from palm.tasks.states import IS_FINISHED, IS_PAST_KEEP, STATES, state_named
 from palm.tasks.stored_tasks import INFO_COLUMNS, StoredRequest, StoredTask, info_of
@@ -66,7 +66,7 @@ class TaskTable:
         self.journal = journal
         self.namespace = namespace
 
-    def add(self, request: Request, tasks: Sequence[NewTask]) -> list[str]:
+    def add(self, request: EnqueueOptions, tasks: Sequence[NewTask]) -> list[str]:
         """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
         insertion = Insertion(self.journal.dialect, self.namespace, request, tasks)
         if request.after_ids is None:
