@@ -8,6 +8,7 @@ connection has no watch, or the watch is unsure, Django's own rule applies.
 from __future__ import annotations
 
 import re
+from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from typing import Any, Callable, Iterator
 
@@ -18,14 +19,15 @@ _QUERY = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
 _CONTROL = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK|SET)\b", re.IGNORECASE)
 
 
-class UnlessUndone:
+class UnlessUndone(ABC):
     """The base class of the callbacks that a rollback drops only if it may have undone something."""
 
     is_undone = False
     """Whether one of the connections on which the callback is registered has dropped it."""
 
+    @abstractmethod
     def __call__(self) -> None:
-        raise NotImplementedError
+        """Act on the end of one connection's transaction."""
 
 
 @contextmanager
@@ -79,7 +81,7 @@ class _Watch:
             self._may_have_written = True
         try:
             return execute(sql, *arguments)
-        except BaseException:
+        except BaseException:  # re-raised
             self._may_have_written = True  # it may have been meant to write
             raise
 

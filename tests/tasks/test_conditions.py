@@ -155,7 +155,7 @@ def test_invalid_condition_is_refused(steps_sim: Simulation, options: dict, erro
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", releases_from(2))
+@pytest.mark.parametrize("release", releases_from(2)[:4])  # 0.3.0 to 0.6.0, which lack `when`
 def test_earlier_release_neither_releases_nor_fails_a_task(site: Site, released: str) -> None:
     """The old worker ends the parents. The tasks wait for a new one, which need not be of their server."""
     old, client, order = site.start("front", released), site.client, {"name": "call", "seconds": [0]}
