@@ -13,6 +13,7 @@ import pytest
 
 import palm
 from palm.testing import Simulation
+from tests.released.interface import documented_names
 from tools import api
 
 SEE_TWIN = re.compile(r"See\s+`(\w+)\.(\w+)`")
@@ -88,6 +89,11 @@ def test_a_public_name_without_a_topic_is_reported() -> None:
 
 def test_every_public_name_has_one_entry() -> None:
     assert sorted(re.findall(r"(?m)^### ([\w.]+)$", api.text())) == sorted(api.public_values())
+
+
+def test_names_for_the_next_release_can_be_read_from_the_page() -> None:
+    recorded = {line.partition("(")[0] for line in documented_names()}
+    assert {"palm.Client.call", "palm.BadRequest", "palm.django.task", "palm.testing.explore"} <= recorded
 
 
 def test_examples_in_docstrings_compile() -> None:

@@ -2,8 +2,8 @@
 
 Docstrings are in Google style: a summary, paragraphs, then sections such as `Args:`, `Returns:` and `Raises:`.
 
-Commands, the gateway and scenario files have no Python names. Their reference is in the docstrings of the modules that
-implement them, as Markdown that starts at the first `### ` heading.
+Topics such as commands, the gateway and scenario files have no Python names. Their reference is in the docstrings of
+the modules that implement them, as Markdown that starts at the first `### ` heading.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from typing import Any, Iterator
 import palm
 from palm.cli.main import make_parser
 from palm.cli.subcommands import SUBCOMMANDS
+from tools import api
 
 LISTING = Path(__file__).with_name("interface.txt")
 REFERENCE = Path(palm.__file__).parents[1] / "docs" / "api.md"
@@ -45,10 +46,10 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, list[
 def documented_names() -> Iterator[str]:
     """Yield each entry of the API reference, with its signature if the page shows one, and its class's attributes."""
     module = ""
-    for entry in re.split(r"(?m)^(?=#{2,4} )", REFERENCE.read_text())[1:]:
+    first_topic_without_names = next(iter(api.MODULE_TOPICS))
+    page = REFERENCE.read_text().partition(f"\n## {first_topic_without_names}\n")[0]
+    for entry in re.split(r"(?m)^(?=#{2,4} )", page)[1:]:
         level, heading, body = re.split(r" |\n\n", entry, maxsplit=2)
-        if (level, heading) == ("##", "Commands"):  # the remaining sections describe no Python names
-            return
         if level == "##":
             module = "palm.testing" if heading == "Testing" else "palm"
             continue
