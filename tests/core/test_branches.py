@@ -27,6 +27,7 @@ from palm.core.server import dedup_tables
 from palm.core.server.dedup_tables import DedupTables
 from palm.core.server.node import ServerNode
 from palm.core.server.results import ResultSender
+from palm.core.server.state import ServerState
 from palm.wire.codec import Codec
 from tests.core.nodes import BEGIN, CLIENT, JOB, Server, batch_of, peer_of
 
@@ -94,11 +95,12 @@ def test_result_for_branches_is_not_evicted(monkeypatch) -> None:
 
 def test_former_leader_gives_its_successor_the_result_for_each_branch() -> None:
     """A leader of an earlier release would send a single result past the branches."""
-    batches = []
-    sender = ResultSender(peer_of("one"), None, None, lambda batch: batches.append(batch) or [])
+    state = ServerState(peer=peer_of("one"), server="one", functions=(), max_in_flight=9, join="arrival", pack=None)
+    state.leader = peer_of("one", 1)
+    sender = ResultSender(state, None, None)
     table = DedupTable(SOURCE.with_direction(Direction.TO_WORKER, 5))
-    sender.forward(table, SOURCE, [0, 1], [b"a", b""], [Status.OK, Status.EMPTY], None, 0, None)
-    [batch] = batches
+    [send] = sender.forward(table, SOURCE, [0, 1], [b"a", b""], [Status.OK, Status.EMPTY], None, 0, None)
+    batch = send.batch
     assert batch.statuses == [Status.MANY, Status.EMPTY] and batch.payloads[0][1:] == ((1, 2), (b"a", b"a"))
 
 

@@ -40,6 +40,13 @@ class Steps:
         time.sleep(seconds)
         return seconds
 
+    @palm.function(retries=2)
+    def recover(self, seconds: float) -> int:
+        time.sleep(seconds)
+        if self.message.tries < 3:
+            raise ConnectionError
+        return self.message.tries
+
     def on_stop(self) -> None:
         STOPPED_AT.append(time.monotonic())
 
@@ -83,6 +90,15 @@ def test_first_stage_exits_at_once_and_is_not_repeated_for_a_slow_part() -> None
         sim.at(sim.now + 1.5, lambda: RUNS.update([("is up", sim.instance("first[0]").is_up)]))
         assert sorted(results) == [0, 0, 12, 13]
     assert RUNS["split", 12] == RUNS["split", 13] == RUNS["is up", False] == 1
+
+
+def test_retry_does_not_repeat_a_first_stage_that_has_exited() -> None:
+    with Simulation(seed=1) as sim:
+        client = start(sim, Plain, first=2, second=2)
+        results = client.submit(client.job([1.0, 1.1], ["first.check", "second.recover"], returns=int))
+        sim.run(0.2)
+        sim.drain("first[0]")
+        assert list(results) == [3, 3] and set(RUNS.values()) == {1}
 
 
 def test_leader_hands_over_at_once_and_collects_the_results_of_its_workers() -> None:

@@ -7,7 +7,7 @@ from typing import Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.quarantine import deaths_at_later_stages
-from palm.core.effect import Abandon, Effect
+from palm.core.effect import Abandon, Effect, Invoke
 from palm.core.event import (
     Finished,
 )
@@ -21,6 +21,7 @@ from palm.core.message import (
     Retry,
     Status,
     count_stopped,
+    select_messages,
     select_outcomes,
 )
 from palm.core.server.dedup_tables import DedupTables, table_key
@@ -132,12 +133,28 @@ class Completion:
         withdrawn: list[int] = []
         for sequence, payload, status in zip(event.sequences, event.payloads, statuses, strict=True):
             if isinstance(payload, Retry):
-                effects += self._rejections.return_to_sender(accepted, [sequence], Status.BUSY, now, payload)
+                effects += self._retry(accepted, sequence, payload, now)
             elif status in (Status.CANCELLED, Status.BUSY):
                 (withdrawn if status == Status.BUSY else skipped).append(sequence)
         if withdrawn:
             effects += self._rejections.return_to_sender(accepted, withdrawn, self._state.rejection_status, now)
         return effects + (self._on_abandoned(accepted, skipped, now) if skipped else [])
+
+    def _retry(self, accepted: AcceptedBatch, sequence: int, retry: Retry, now: int) -> list[Effect]:
+        """Return a message to its sender for another try, or retry it here if the earlier stage has begun to drain.
+
+        The client could only resend it from the start of its route, where the cached results may have left.
+        """
+        header, table = accepted.header, accepted.table
+        is_wanted = self._tables.by_key.get(table_key(header)) is table and table.is_running(sequence)
+        if header.direction or self._rejections.can_return(accepted) or not is_wanted:
+            return self._rejections.return_to_sender(accepted, [sequence], Status.BUSY, now, retry)
+        batch = select_messages(accepted.batch, [accepted.batch.sequences.index(sequence)])
+        batch.tries = retry.tries
+        if header.is_call:
+            self._shedder.adjust_count(header, 1, now)
+        again = AcceptedBatch(header, table, accepted.expires, 1, batch, accepted.sender, None)
+        return [Invoke(self._in_flight.add_batch(again, now), batch, accepted.expires, returnable=False)]
 
     def _on_abandoned(self, accepted: AcceptedBatch, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.

@@ -1,7 +1,8 @@
 """Sends results to their client, and buffers them while the client is disconnected or not reading.
 
 If the buffer is full, new results are dropped. Dropping a result is safe, because the client resends the message and
-then gets the cached result from the deduplication table.
+then gets the cached result from the deduplication table. At-most-once messages are never resent, so their answers are
+always kept. The client's window bounds them.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class Replies:
     def _buffer(self, client: Peer, batch: Batch, now: int) -> None:
         self._callers.record_client(client, now)
         held_bytes = self._bytes.get(client, 0) + buffered_bytes(batch)
-        if self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES:
+        has_room = self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES
+        if has_room or batch.header.at_most_once:
             self._buffered.setdefault(client, []).append(batch)
             self._bytes[client] = held_bytes
             self.count += len(batch)
