@@ -27,11 +27,15 @@ Indexes = Sequence[int]
 POSTPONED = PalmError("the event is waiting for a later batch")
 """The "error" of an event that a stage has left for a later batch, because the current one was taking too long."""
 
+LATER_WINDOWS = "_later_windows"
+"""The attribute of a window's `LateEvent` that has the number of windows in which the event counts nevertheless."""
+
 ALL_WINDOWS = 1_000_000
 POSTPONED_COUNTED = LateEvent(f"the event is waiting (it counts only in {ALL_WINDOWS} later windows; none is left)")
 """Like `POSTPONED`, for an event that is already in its windows, and has yet to advance the watermark. It reads like a
 late event that misses no window, so that earlier releases do not count it again either.
 """
+vars(POSTPONED_COUNTED)[LATER_WINDOWS] = ALL_WINDOWS
 
 
 class Numbered(msgspec.Struct, frozen=True):

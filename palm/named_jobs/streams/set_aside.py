@@ -17,7 +17,7 @@ from palm.named_jobs.ranks import OLDEST, Name, load_ranks, save_ranks
 from palm.named_jobs.records import escape_for_storage, pack_error, unpack_error
 from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.streams.events import POSTPONED, POSTPONED_COUNTED, Events, where
+from palm.named_jobs.streams.events import LATER_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, where
 from palm.named_jobs.streams.stages import Changes
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
 from palm.ports.journal import Transaction
@@ -208,6 +208,8 @@ def _windows_counted_in(error: PalmError) -> int | None:
     """Return the value of `Events.counted` with which an event resumes. The journal has it only in the error."""
     if not isinstance(error, LateEvent):
         return vars(error).get(_COUNTED_WINDOWS)
-    # Every release puts the number only in the text of a late event's error.
+    if LATER_WINDOWS in vars(error):
+        return int(vars(error)[LATER_WINDOWS])
+    # Releases up to 0.7.0 store and read the number only in the error's text.
     match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
     return int(match[1]) if match else 0

@@ -33,7 +33,17 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stalls import MAX_STALL_BESIDE_LIVE_S, MAX_STALL_S
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.earlier_stages import EarlierStages
-from palm.named_jobs.streams.events import ALL_WINDOWS, POSTPONED, POSTPONED_COUNTED, Events, Indexes, pick, put, where
+from palm.named_jobs.streams.events import (
+    ALL_WINDOWS,
+    LATER_WINDOWS,
+    POSTPONED,
+    POSTPONED_COUNTED,
+    Events,
+    Indexes,
+    pick,
+    put,
+    where,
+)
 from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Operation, PartitionedSender, Results, States
 from palm.named_jobs.streams.tables import StateKey, StateTable, Write, write_of
@@ -535,10 +545,12 @@ class WindowedStage(WatermarkedStage):
 
     def _late_error(self, id: str, time_us: int, end_us: int, window_count: int, advice: str) -> LateEvent:
         counted = f"it counts only in {window_count} later windows; " if window_count else ""
-        return LateEvent(
+        error = LateEvent(
             f"event {id} with time {seconds_text(time_us)} reached {self._job.route[self.index]} after the "
             f"window that ends at {seconds_text(end_us)} had closed ({counted}{advice})"
         )
+        vars(error)[LATER_WINDOWS] = window_count
+        return error
 
 
 class _StatefulServer:
