@@ -35,11 +35,13 @@ def set_progress(value: Any) -> None:
     stores nothing.
 
     A value that is set in `atomic` blocks is shown at once, except while one holds the write lock of an SQLite journal.
-    It becomes the checkpoint when all of these blocks have ended, if each has committed or has only read. It is dropped
-    if the process dies first, or if a block rolls back and PALM cannot tell that its transaction has only read. That
-    is the case if the transaction has locked rows, has run no query, has had a database error, has `on_commit`
-    callbacks, or is on neither PostgreSQL nor SQLite. As with `on_commit`, your own call of `savepoint_rollback` does
-    not count as a rollback.
+    It becomes the checkpoint when all of these blocks have ended. It is dropped if the process dies first, or if one of
+    them rolls back. As with `on_commit`, your own call of `savepoint_rollback` does not count as a rollback.
+
+    The value survives the rollback of a block that is only for reading. Such a block has only read, while its thread
+    has committed writes to another database, or it is a `READ ONLY` transaction of PostgreSQL. Any other block may have
+    failed just before its writes. A block does not qualify if its transaction has locked rows, has run no query, has
+    had a database error, has `on_commit` callbacks, or is on neither PostgreSQL nor SQLite.
 
     Args:
         value: Anything that can be encoded as up to 4 KiB of JSON.

@@ -3,6 +3,9 @@
 Django drops a callback at any rollback, even that of a block which has only read, and after a commit if an earlier
 callback raises. It has no signal for the end of a transaction, so a `_Watch` wraps the methods that end one. If a
 connection has no watch, or the watch is unsure, Django's own rule applies.
+
+A block that has only read may have failed just before its writes, such as a final `bulk_update`. Its rollback therefore
+counts as harmless only if the work went to another database, or if the transaction could not have written at all.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 _QUERY = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|CALL)\b", re.IGNORECASE)
 _CONTROL = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK|SET)\b", re.IGNORECASE)
 
 
@@ -47,18 +51,31 @@ def watching_rollbacks() -> Iterator[None]:
 
 
 def _watch(connection: Any) -> None:
-    is_watched = any(isinstance(wrapper, _Watch) for wrapper in connection.execute_wrappers)
-    if not is_watched and hasattr(connection, "run_on_commit"):
+    if _watch_of(connection) is None and hasattr(connection, "run_on_commit"):
         # It goes first, because the project's `execute_wrapper` blocks remove the last one.
         connection.execute_wrappers.insert(0, _Watch(connection))
+
+
+def _watch_of(connection: Any) -> _Watch | None:
+    return next((wrapper for wrapper in connection.execute_wrappers if isinstance(wrapper, _Watch)), None)
+
+
+def _announce_committed_write() -> None:
+    """Tell this thread's open transactions that its work is going to another database."""
+    for connection in connections.all(initialized_only=True):
+        if connection.in_atomic_block and (watch := _watch_of(connection)):
+            watch.has_work_elsewhere = True
 
 
 class _Watch:
     """Follows one connection's transactions. It is a wrapper of the connection's statements."""
 
     def __init__(self, connection: Any) -> None:
+        self.has_work_elsewhere = False
+        """Whether the thread has committed a write on another connection during this transaction."""
         self._connection = connection
         self._has_read = False
+        self._has_written = False
         self._may_have_written = connection.in_atomic_block  # its earlier statements are unknown
         self._sqlite_changes: int | None = None
         """SQLite's count of changed rows when the transaction began."""
@@ -70,15 +87,20 @@ class _Watch:
         connection.savepoint_rollback = self.savepoint_rollback
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        text = str(sql)
         if self._connection.autocommit:  # on SQLite, this includes the BEGIN of a block
             self._forget_statements()
             self._sqlite_changes = getattr(self._connection.connection, "total_changes", None)
-            return execute(sql, *arguments)
-        text = str(sql)
+            result = execute(sql, *arguments)
+            if _WRITE.match(text):
+                _announce_committed_write()
+            return result
         if _QUERY.match(text):
             self._has_read = True
         elif not _CONTROL.match(text):
             self._may_have_written = True
+        if _WRITE.match(text):
+            self._has_written = True
         try:
             return execute(sql, *arguments)
         except BaseException:  # re-raised
@@ -87,6 +109,8 @@ class _Watch:
 
     def commit(self) -> None:
         self._commit()
+        if self._has_written:
+            _announce_committed_write()
         self._forget_statements()
         callbacks = self._own_callbacks()
         if callbacks:
@@ -98,7 +122,7 @@ class _Watch:
 
     def rollback(self) -> None:
         callbacks = self._own_callbacks()
-        undoes_nothing = bool(callbacks) and self._has_only_read()
+        undoes_nothing = bool(callbacks) and self._is_only_for_reading()
         self._forget_statements()
         if not undoes_nothing:
             for callback in callbacks:
@@ -111,7 +135,7 @@ class _Watch:
     def savepoint_rollback(self, savepoint: str) -> None:
         pending = self._connection.run_on_commit
         callbacks = self._own_callbacks(savepoint)
-        undoes_nothing = bool(callbacks) and self._has_only_read()
+        undoes_nothing = bool(callbacks) and self._is_only_for_reading()
         self._savepoint_rollback(savepoint)
         if undoes_nothing:
             self._connection.run_on_commit = pending  # the enclosing block may still write
@@ -120,7 +144,9 @@ class _Watch:
                 callback.is_undone = True
 
     def _forget_statements(self) -> None:
+        self.has_work_elsewhere = False
         self._has_read = False
+        self._has_written = False
         self._may_have_written = False
 
     def _own_callbacks(self, savepoint: str | None = None) -> list[UnlessUndone]:
@@ -131,11 +157,8 @@ class _Watch:
             if isinstance(callback, UnlessUndone) and (savepoint is None or savepoint in savepoints)
         ]
 
-    def _has_only_read(self) -> bool:
-        """Whether the transaction has certainly done nothing but read.
-
-        One without a query does not count, because it may have failed just before its first write.
-        """
+    def _is_only_for_reading(self) -> bool:
+        """Whether the transaction has done nothing but read, and was not meant to receive the task's work."""
         connection = self._connection
         has_deferred_work = len(self._own_callbacks()) < len(connection.run_on_commit)
         if has_deferred_work or self._may_have_written or not self._has_read or connection.connection is None:
@@ -143,11 +166,12 @@ class _Watch:
         # A query can call a function that writes, and COPY bypasses the wrappers, so the database has the last word.
         try:
             if connection.vendor == "sqlite":
-                return bool(connection.connection.total_changes == self._sqlite_changes)
+                return self.has_work_elsewhere and bool(connection.connection.total_changes == self._sqlite_changes)
             if connection.vendor == "postgresql":
                 with connection.connection.cursor() as cursor:
-                    cursor.execute("SELECT txid_current_if_assigned()")
-                    return cursor.fetchone()[0] is None
+                    cursor.execute("SELECT txid_current_if_assigned(), current_setting('transaction_read_only')")
+                    writer_id, read_only = cursor.fetchone()
+                return writer_id is None and (self.has_work_elsewhere or read_only == "on")
         except connection.Database.Error:  # the transaction has failed, or the connection is lost
             return False
         return False

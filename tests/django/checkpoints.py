@@ -32,7 +32,7 @@ from palm.django import progress  # noqa: E402  # as above
 from palm.django.rollbacks import watching_rollbacks  # noqa: E402  # as above
 
 ALIASES = ["default", "legacy"]
-STEPS = ["read", "read", "read", "set", "set", "set", "block", "block", "block"]
+STEPS = ["read", "read", "read", "set", "set", "set", "block", "block", "block", "write"]
 RARE_STEPS = ["write", "hidden_write", "failed_write", "failing_hook"]
 
 
@@ -45,6 +45,8 @@ class Transaction:
     has_read: bool = False
     has_work: bool = False
     has_failing_hook: bool = False
+    has_plain_write: bool = False
+    has_work_elsewhere: bool = False
 
 
 @dataclass(eq=False)
@@ -88,17 +90,27 @@ class Program:
             cursor.execute("SELECT COUNT(*) FROM items")
         self.transaction_on(alias).has_read = True
 
-    def write(self, alias: str, sql: str = "INSERT INTO items VALUES (1)") -> None:
+    def write(self, alias: str) -> None:
+        self.execute(alias, "INSERT INTO items VALUES (1)")
+        self.transaction_on(alias).has_plain_write = True
+        self.commit_if_outside_blocks(alias)
+
+    def commit_if_outside_blocks(self, alias: str) -> None:
+        if all(block.alias != alias for block in self.blocks):
+            for block in self.blocks:
+                block.transaction.has_work_elsewhere = True
+
+    def execute(self, alias: str, sql: str) -> None:
         self.transaction_on(alias).has_work = True
         with connections[alias].cursor() as cursor:
             cursor.execute(sql)
 
     def hidden_write(self, alias: str) -> None:
-        self.write(alias, "WITH new AS (SELECT 1) INSERT INTO items SELECT * FROM new")
+        self.execute(alias, "WITH new AS (SELECT 1) INSERT INTO items SELECT * FROM new")
 
     def failed_write(self, alias: str) -> None:
         with pytest.raises(DatabaseError), transaction.atomic(alias):
-            self.write(alias, "WITH new AS (SELECT 0) INSERT INTO items SELECT * FROM new")
+            self.execute(alias, "WITH new AS (SELECT 0) INSERT INTO items SELECT * FROM new")
 
     def failing_hook(self, alias: str) -> None:
         def fail() -> None:
@@ -124,14 +136,19 @@ class Program:
             self.run()
             transaction.set_rollback(rolls_back, alias)
         self.blocks.pop()
+        if block.transaction.has_plain_write and not rolls_back:
+            self.commit_if_outside_blocks(alias)
         self.end(block, rolls_back)
 
     def end(self, block: Block, rolls_back: bool) -> None:
         has_only_read = block.transaction.has_read and not block.transaction.has_work
         for value in [value for value in self.values if block in value.blocks]:
             value.blocks.remove(block)
-            if rolls_back and has_only_read:
+            if rolls_back and has_only_read and block.transaction.has_work_elsewhere:
                 reach("a block that has only read rolls back")
+            elif rolls_back and has_only_read:
+                reach("a block fails before its writes")
+                self.values.remove(value)
             elif rolls_back:
                 reach("a value is rolled back")
                 self.values.remove(value)
@@ -139,15 +156,38 @@ class Program:
                 reach("a hook fails after a commit")
 
 
-@pytest.mark.reaches("a block that has only read rolls back", "a value is rolled back", "a hook fails after a commit")
-def test_checkpoint_is_the_last_value_whose_blocks_have_undone_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    message = SimpleNamespace(_show_progress=lambda value: json.dumps(value).encode())
+@pytest.fixture
+def message(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The running task's message. Both databases have the table `items`."""
+    message = SimpleNamespace(_show_progress=lambda value: json.dumps(value).encode(), progress=None)
     message.set_progress = partial(setattr, message, "progress")
     monkeypatch.setattr(progress, "CURRENT", SimpleNamespace(get=lambda: message))
     monkeypatch.setattr(progress, "current", lambda: message)
     for alias in ALIASES:
-        connections[alias].cursor().execute("CREATE TABLE items (number INTEGER CHECK (number > 0))")
+        connections[alias].cursor().execute("CREATE TABLE IF NOT EXISTS items (number INTEGER CHECK (number > 0))")
+    return message
 
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_block_that_fails_before_a_bulk_write_drops_its_value(message: SimpleNamespace, is_read_only: bool) -> None:
+    connection = connections["default"]
+    cannot_write = is_read_only and connection.vendor == "postgresql"
+    with watching_rollbacks(), suppress(ConnectionError), transaction.atomic(), connection.cursor() as cursor:
+        if cannot_write:
+            cursor.execute("SET TRANSACTION READ ONLY")
+        cursor.execute("SELECT number FROM items")
+        progress.set_progress(6)
+        raise ConnectionError
+    assert message.progress == (6 if cannot_write else None)
+
+
+@pytest.mark.reaches(
+    "a block that has only read rolls back",
+    "a block fails before its writes",
+    "a value is rolled back",
+    "a hook fails after a commit",
+)
+def test_checkpoint_is_the_last_value_whose_blocks_have_undone_nothing(message: SimpleNamespace) -> None:
     @random_examples(60)
     def check(seed: int) -> None:
         message.progress = None
