@@ -5,7 +5,10 @@
 `POST /enqueue/ROUTE` has the optional parameters `id`, `delay` (seconds), `at` (ISO 8601 with a time zone), `expires`
 (either form), `key`, `limit`, `unique`, `after` (an id; repeat it for each task), `when` and `keep` (seconds). The
 header `Idempotency-Key` can replace `id`, and headers such as `Palm-Priority` work as for calls. The task's URL is in
-the body and in the `Location` header. Beside `after`, a `when` other than `done`, `failed` or `ended` gets status 400.
+the body and in the `Location` header.
+
+`when` is `done`, `failed` or `ended`, and a similar word, such as `failure`, gets status 400. Without `after`, or with
+an unrelated value such as a date, it is ignored with a warning.
 
 If an id is repeated with another route, the status is 422. If `id` or `unique` returns a task with another payload or
 other `--forward-header` values, the response has a JSON `warning` and a `Palm-Warning` header. With only an `id`, a
@@ -62,6 +65,9 @@ MAX_INLINE_BYTES = 64 * 1024
 
 MAX_LISTED = 1_000
 MAX_PREVIEW_BYTES = 10_000
+
+_OUTCOME_WORDS = (*get_args(When), "failure", "error", "cancelled", "success", "succeeded", "finished", "always")
+"""The values of `when`, and the words that a caller may write in their place."""
 
 _CONDITIONS = ("expires", "key", "after", "overlap")
 """Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
@@ -404,15 +410,17 @@ def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:
 def _has_condition(request: web.Request) -> bool:
     """Whether the request has the option `when`. Raises BadRequest if it seems to have it under a misspelt name.
 
-    Without `after`, a parameter such as `when=today` is the caller's own, which earlier releases have ignored.
+    Earlier releases have ignored `when`, so it stays the caller's own parameter unless the request has `after`, and
+    the value resembles an outcome. A misspelt outcome counts, so that it is refused.
     """
+    if "after" not in request.query:
+        return False
     for name, value in request.query.items():
         is_similar = name != "when" and get_close_matches(name.lower(), ["when"], cutoff=0.7)
-        if is_similar and "after" in request.query and value in ("failed", "ended"):
+        if is_similar and value in ("failed", "ended"):
             raise BadRequest(f"unknown query parameter {name!r:.80}; did you mean when?")
-    if "when" not in request.query:
-        return False
-    return "after" in request.query or request.query["when"] in get_args(When)
+    values = request.query.getall("when", [])
+    return any(get_close_matches(value.lower(), _OUTCOME_WORDS, cutoff=0.7) for value in values)
 
 
 def _seconds(request: web.Request, name: str) -> float | None:

@@ -22,7 +22,18 @@ def test_when_is_stored_or_refused_unless_it_is_the_callers_own_parameter(tmp_pa
             states = [http.get(f"/tasks/{when}").json()["state"] for when in ("failed", "ended", "done")]
             assert states == ["waiting", "waiting", "failed"]
 
-            mistakes = ["when=failure", "wehn=failed", "When=failed", "when=failed&when=ended"]
-            for query in "when=failed", *(f"after=ship&{mistake}" for mistake in mistakes):
-                assert http.post(f"/enqueue/shop.refund?{query}").status_code == 400, query
-            assert "ignored" in http.post("/enqueue/shop.refund?when=today").json()["warning"]
+            mistakes = [
+                "when=failure",
+                "when=FAILED",
+                "when=fail",
+                "when=always",
+                "wehn=failed",
+                "When=failed",
+                "when=failed&when=ended",
+            ]
+            for mistake in mistakes:
+                assert http.post(f"/enqueue/shop.refund?after=ship&{mistake}").status_code == 400, mistake
+
+            for query in "when=today", "when=ended", "after=ship&when=today", "after=ship&when=":
+                answer = http.post(f"/enqueue/shop.refund?{query}")
+                assert answer.status_code == 202 and "ignored" in answer.json()["warning"], query
