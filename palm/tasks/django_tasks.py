@@ -71,8 +71,8 @@ class DjangoTasks:
         self._loaded_schedules: deque[DeclaredSchedule] = deque()
         self._awaited_until: dict[Lane, float] = {}
         """The lanes whose next task is waiting for a child process. Those of lower priority wait too."""
-        self._stalled_names: dict[Lane, set[str]] = {}
-        """The names that each lane's last claim has passed over, because of a pause, a rate or a missing child."""
+        self._childless_names: dict[Lane, set[str]] = {}
+        """The names that each lane's last claim has passed over, because no child process was free for them."""
         for name in sorted(set(project.schedules.values())):
             self.children.preload(name, self._on_loaded)
 
@@ -96,12 +96,11 @@ class DjangoTasks:
         for other, until in self._awaited_until.items():
             if other.queue.priority > lane.queue.priority and until > tx.now:
                 return [], first, tx.now + CHILD_POLL_S
-        self._stalled_names.pop(lane, None)
+        self._childless_names.pop(lane, None)
         head = self._claims.select_next(tx, "number, name, crashes", lane, first, count)
         if not head:
             return [], first, inf
-        sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
-        paused = {target for (target,) in tx.execute(sql, [tx.namespace])}
+        paused = _paused_targets(tx)
         tasks = [Wanted(name, crashes > 0) for _, name, crashes in head]
         is_plain = all(task.name and task.name not in paused and not self._rate_of(task.name) for task in tasks)
         if is_plain and self.children.can_start(tasks):
@@ -114,16 +113,29 @@ class DjangoTasks:
 
     def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> float:
         """Like `Claims.oldest_wait`, for a snoozed task with this name. Other names count only if they can start."""
-        ignored = self._stalled_names.get(lane, set()) - {name}
-        if not ignored:
-            return self._claims.oldest_wait(tx, lane)
         values = [tx.namespace, self._instance.name, lane.key]
+        names = [other for _, other in self._first_of_each_name(tx, values)]
+        # The last claim may have begun behind the tasks that are held back, so it cannot tell which they are.
+        held_back = self._held_back(tx, lane, [other for other in names if other != name])
+        if not held_back:
+            return self._claims.oldest_wait(tx, lane)
         of_name = f"{_OF_LANE} AND name = ? AND holder IS NULL ORDER BY number"
         earliest = inf
-        for _, other in self._first_of_each_name(tx, values):
-            if other not in ignored:
+        for other in names:
+            if other not in held_back:
                 earliest = min(earliest, earliest_ready_at(tx, of_name, [*values, other]))
         return earliest
+
+    def _held_back(self, tx: TaskTransaction, lane: Lane, names: Sequence[str]) -> set[str]:
+        """Return those of the names whose tasks cannot start now, because of a pause, a rate or a missing child."""
+        if not names:
+            return set()
+        held_back = _paused_targets(tx) | self._childless_names.get(lane, set())
+        for name in names:
+            rate = self._rate_of(name)
+            if rate and self._rates.next_start(tx, name, rate) > tx.now:
+                held_back.add(name)
+        return held_back.intersection(names)
 
     def _rate_of(self, name: str) -> float:
         options = self.children.options_of(name)
@@ -137,7 +149,7 @@ class DjangoTasks:
         values = [tx.namespace, self._instance.name, lane.key]
         heads: list[tuple[float, int, str]] = []
         turns: dict[str, Iterator[Row]] = {}
-        stalled = self._stalled_names[lane] = set(paused)
+        childless = self._childless_names[lane] = set()
 
         def add_next(name: str, number: int) -> None:
             """Add the name's next task to `heads`: the first from this row number on, unless tasks take turns."""
@@ -156,7 +168,6 @@ class DjangoTasks:
             rate = self._rate_of(name)
             if rate and (start := self._rates.next_start(tx, name, rate)) > tx.now:
                 more_at = min(more_at, start)
-                stalled.add(name)
                 continue
             # Once a task that has crashed finds no child, look only for those of its name that have not crashed.
             also = "AND crashes = 0" if skipped.count(Wanted(name, True)) >= count else ""
@@ -179,7 +190,7 @@ class DjangoTasks:
                 awaited.append(task)
             else:
                 skipped.append(task)
-                stalled.add(name)
+                childless.add(name)
                 if not crashes:
                     continue
             add_next(name, number + 1)
@@ -247,6 +258,11 @@ class DjangoTasks:
             was_killed = isinstance(outcome, Failed) and not (outcome.is_snooze or is_raised_by_task(outcome.error))
             if was_killed or isinstance(outcome, Crashed):
                 self._instance.host.submit(partial(self.children.report_end, _name_of(outcome.claim), outcome.claim.id))
+
+
+def _paused_targets(tx: TaskTransaction) -> set[str]:
+    sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
+    return {target for (target,) in tx.execute(sql, [tx.namespace])}
 
 
 def _name_of(claim: Claim) -> str:

@@ -40,6 +40,12 @@ def limited_poll(name: str) -> None:
 
 
 @task
+def quick_poll(name: str) -> None:
+    STARTS.append(name)
+    raise palm.Snooze(0.2)
+
+
+@task
 def mail(name: str) -> None:
     STARTS.append(name)
 
@@ -80,3 +86,16 @@ def test_poll_does_not_wait_for_tasks_that_cannot_start(sim: Simulation, functio
     start_workers(sim)
     sim.run(20)
     assert STARTS.count("a") >= 10 and STARTS.count("M") <= 1
+
+
+@pytest.mark.parametrize("function", ["mail", "limited_mail"])
+def test_poll_that_is_added_later_does_not_wait_for_them_either(sim: Simulation, function: str) -> None:
+    """The worker learns of this poll from a notice, so its claims begin behind the tasks that are held back."""
+    client = sim.client()
+    on_table(client, TaskTable.pause, f"{__name__}.mail")
+    enqueue(client, function, "MMM")
+    start_workers(sim)
+    sim.run(10)
+    enqueue(client, "quick_poll", "a")
+    sim.run(10)
+    assert STARTS.count("a") >= 30
