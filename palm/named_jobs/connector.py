@@ -197,6 +197,10 @@ class Connector:
     _palm_is_incremental: bool = False
     """Whether a finished job reads this source again. See `palm.named_jobs.incremental`."""
 
+    def _palm_is_finite(self) -> bool:
+        """Whether this source never waits for new records. A `Merge` waits longer for a stalled source beside it."""
+        return False
+
     def describe(self) -> str:
         """Return a description of the data that this connector reads or writes. A job refuses to continue if the
         description of its source or of a sink has changed.

@@ -12,7 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from palm.errors import BadRequest
-from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch
+from palm.named_jobs.connector import Connector, FileConnector, JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import SequenceSource, description_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -44,8 +44,10 @@ class Merge(Connector):
 
     A source class is idle while its `read` returns nothing. A generator between two items is only waiting, and so is a
     class that usually answers promptly, once a `read` takes two seconds. A stage ignores a waiting source after its
-    `idle`. Without `idle`, it warns after 5 seconds, and waits for 15 minutes, or for one minute if a source other than
-    a sequence or files still delivers records. Records that the source gives after that may be late.
+    `idle`. Without `idle`, it warns after 5 seconds, and waits for 15 minutes, or for one minute if a *live* source
+    still delivers records. Records that the waiting source gives after that may be late. Any source counts as live,
+    except for sequences, `Files`, `Query` and `Kafka` with `follow=False`. Records that a filter drops do not restart
+    a generator's wait.
 
     Args:
         **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in
@@ -130,10 +132,10 @@ class Merge(Connector):
 
     def partitions(self, now: CaughtUp) -> PartitionStates:
         """Internal: return `SourceStatus.partitions`, given the number of messages so far and the time."""
-        open_ended = [feed for feed in self._feeds if not isinstance(feed.source, SequenceSource | FileConnector)]
-        live_at = max((feed.delivered_at for feed in open_ended), default=-inf)
+        open_ended = [feed for feed in self._feeds if not _is_finite(feed.source)]
         states: PartitionStates = {}
-        for partitions in self._feeds.values():
+        for feed, partitions in self._feeds.items():
+            live_at = max((other.delivered_at for other in open_ended if other is not feed), default=-inf)
             states |= partitions.update(now, live_at)
         return states
 
@@ -150,3 +152,10 @@ class Merge(Connector):
             for feed in self._feeds:
                 feed.is_closing = True
             self._threads.changed.notify_all()
+
+
+def _is_finite(source: Source) -> bool:
+    """Return whether a source is known to end, so that its records are a backlog rather than a live stream."""
+    if isinstance(source, SequenceSource | FileConnector):
+        return True
+    return isinstance(source, Connector) and source._palm_is_finite()

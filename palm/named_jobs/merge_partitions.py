@@ -10,6 +10,7 @@ from math import inf
 from typing import Any
 
 from palm.named_jobs.connector import FileConnector, RecordBatch
+from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.merge_feed import Feed
 from palm.named_jobs.partition_states import PartitionStates, reported_ends, states_after
 from palm.named_jobs.progress import CaughtUp
@@ -39,7 +40,7 @@ class FeedPartitions:
 
     def update(self, now: CaughtUp, live_at: float) -> PartitionStates:
         """Return the current states. `now` is the state of a partition that has just reached its end, and `live_at` the
-        monotonic time at which any source of the merge that may be endless has last delivered records.
+        monotonic time at which another source of the merge that may be endless has last delivered records.
         """
         if self._feed.taken.is_finished:
             self._note_finish(now)
@@ -52,15 +53,23 @@ class FeedPartitions:
         if waiting_since is None:
             return states
 
-        is_overdue = now.since - waiting_since >= MAX_STALL_S
         if self._whole_source not in states:
             # Like a Kafka broker, a source with partitions must confirm their ends, whatever the stage's `idle`.
-            return states if is_overdue else dict.fromkeys(states)
+            return states if now.since - waiting_since >= MAX_STALL_S else dict.fromkeys(states)
         state = states[self._whole_source]
         if state is not None:
-            is_overdue |= live_at - waiting_since >= MAX_STALL_BESIDE_LIVE_S
-            states[self._whole_source] = state._replace(is_presumed=True, is_overdue=is_overdue)
+            cutoff = self._overdue_cutoff(waiting_since, now.since, live_at)
+            states[self._whole_source] = state._replace(is_presumed=True, overdue_cutoff=cutoff)
         return states
+
+    def _overdue_cutoff(self, waiting_since: float, now: float, live_at: float) -> float:
+        """Return `CaughtUp.overdue_cutoff` for a source that is waiting."""
+        cutoff = max(now - MAX_STALL_S, live_at - MAX_STALL_BESIDE_LIVE_S)
+        if waiting_since <= cutoff:
+            return inf
+        if isinstance(self._feed.source, IterableSource):
+            return cutoff  # a filter may drop all of its records, which only the stage can tell
+        return -inf  # the silence before a stall does not shorten the wait
 
     def _note_finish(self, now: CaughtUp) -> None:
         for partition, state in self._states.items():

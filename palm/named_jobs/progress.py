@@ -75,8 +75,10 @@ class CaughtUp(NamedTuple):
     """The monotonic time at which the job reached the end, or minus infinity for a finished source of a `Merge`."""
     is_presumed: bool = False
     """Whether the source has not said that it has nothing, but is waiting, as a generator does between two items."""
-    is_overdue: bool = False
-    """Whether it has waited for so long that even a stage without `idle` presumes its end."""
+    overdue_cutoff: float = float("-inf")
+    """A waiting source is *overdue* for a stage that has had no event from it since this monotonic time. Even a stage
+    without `idle` then presumes its end.
+    """
 
 
 class JobStopped(Exception):

@@ -218,6 +218,9 @@ class Kafka(Connector):
     def __repr__(self) -> str:
         return self.describe()
 
+    def _palm_is_finite(self) -> bool:
+        return not self._follow
+
     def describe(self) -> str:
         """Internal: identify the topic. Broker addresses are omitted, so that a job can resume after they change."""
         topic = self._topic

@@ -99,6 +99,9 @@ class Query(Connector):
     def __repr__(self) -> str:
         return self.describe()
 
+    def _palm_is_finite(self) -> bool:
+        return True
+
     def describe(self) -> str:
         """Internal: identify the query by its SQL, parameters, database and key."""
         parts = [repr(" ".join(self._sql.split())), *([repr(self._parameters)] if self._parameters else [])]

@@ -255,20 +255,26 @@ class WatermarkedStage(ABC):
             self._job.source_status.watermark_holder = self._watermarks.holder
         if time.monotonic() - self._explained_at >= EXPLAIN_INTERVAL_S:
             self._explain(self._watermarks.holder)
-            self._warn_of_waiting_source(self._watermarks.holder)
+        self._warn_of_waiting_source(self._watermarks.holder)
 
     def _warn_of_waiting_source(self, holder: Any) -> None:
         caught_up = self._job.source_status.partitions.get(holder)
-        if caught_up is None or not caught_up.is_presumed or self.idle_s is not None or not self.is_held_back:
+        if caught_up is None or not caught_up.is_presumed or not self.is_held_back:
             return
         source_name, _ = holder
-        if source_name in self._warned_sources or time.monotonic() - caught_up.since < PARTITION_IDLE_S:
+        if source_name in self._warned_sources:
+            return
+        watermarks = self._watermarks
+        if self.idle_s is None and watermarks.quiet_s(holder, time.monotonic()) >= PARTITION_IDLE_S:
+            limit = f"{MAX_STALL_S:g} s, or {MAX_STALL_BESIDE_LIVE_S:g} s if another source is live"
+        elif self.idle_s and holder not in watermarks.by_partition and watermarks.is_overdue(holder, caught_up):
+            limit = f"{self.idle_s:g} s"  # it may never give an event, and until then the stage gives no result
+        else:
             return
         self._warned_sources.add(source_name)
         self._job.advise(
             f"the source {source_name} is waiting for its next record, and holds {self._job.route[self.index]} back "
-            f"for up to {MAX_STALL_S:g} s, or {MAX_STALL_BESIDE_LIVE_S:g} s if another source is live: to choose how "
-            f"long it may be quiet, set `idle` in the stage's {self.settings}"
+            f"for up to {limit}: to choose how long it may be quiet, set `idle` in the stage's {self.settings}"
         )
 
     def _explain(self, holder: Any) -> None:

@@ -103,16 +103,24 @@ class Watermarks:
         self.combined = min(self.combined, watermark)
         self.by_partition = {partition: min(own, watermark) for partition, own in self.by_partition.items()}
 
+    def quiet_s(self, partition: Any, now: float) -> float:
+        """Return how long ago a partition was first read to its end after its last event, or 0 if it has not been."""
+        return now - self._quiet_since.get(partition, now)
+
+    def is_overdue(self, partition: Any, caught_up: CaughtUp) -> bool:
+        """Return whether a waiting source has given no event for longer than a stage without `idle` waits for it."""
+        return self._quiet_since.get(partition, caught_up.since) <= caught_up.overdue_cutoff
+
     def _is_idle(self, partition: int, caught_up: CaughtUp | None, processed: float, now: float) -> bool:
         if caught_up is not None and caught_up.since == float("-inf") and caught_up.sequence <= processed:
             self._finished.add(partition)
         if partition in self._finished:
             return True
         is_presumed = caught_up is not None and caught_up.is_presumed
-        if caught_up is not None and is_presumed and not (self._has_own_idle or caught_up.is_overdue):
-            return False
         if caught_up is not None:
             self._quiet_since.setdefault(partition, caught_up.since)
+            if is_presumed and not (self._has_own_idle or self.is_overdue(partition, caught_up)):
+                return False
             if caught_up.sequence <= processed or partition not in self._awaited_ends:
                 self._awaited_ends[partition] = caught_up.sequence, now
         # A busy partition's end keeps moving, so it is enough to reach an earlier one.

@@ -10,7 +10,7 @@ from datetime import date
 
 import pytest
 
-from palm import Files, Merge, RecordBatch, RegisteredServer, Table, TimedServer
+from palm import Files, Merge, Query, RecordBatch, RegisteredServer, Table, TimedServer
 from palm.errors import BadRequest, JobChanged, UnreadableRecord
 from palm.named_jobs import merge_partitions, queues
 from palm.testing import simulate
@@ -175,7 +175,53 @@ def test_endless_quiet_generator_holds_a_stage_for_a_limited_time(monkeypatch, c
         sim.client().run("job", Merge(other=live if is_live else [0, 1], control=quiet()), "sorted.add", into=live)
     assert min(second for second, _ in live.written.values()) == released_s
     warnings = [text for text in caplog.messages if "the source control" in text and "`idle`" in text]
-    assert len(warnings) == (idle_s is None)
+    assert len(warnings) == 1
+
+
+@pytest.mark.parametrize(
+    ("is_live", "limit_s"), [(True, 10), (False, 20)], ids=["beside a live source", "beside a list"]
+)
+def test_dropped_heartbeats_do_not_restart_the_wait_for_a_generator(monkeypatch, caplog, is_live, limit_s):
+    monkeypatch.setattr(merge_partitions, "MAX_STALL_BESIDE_LIVE_S", 10)
+    monkeypatch.setattr(merge_partitions, "MAX_STALL_S", 20)
+    live = Schedule([(second, second) for second in range(30)])
+
+    class Filter(RegisteredServer):
+        def events(self, event: dict) -> dict | None:
+            return None if "control" in event else event
+
+    def heartbeats():
+        while live.elapsed_s() < 30:
+            yield "ping"
+            time.sleep(3)
+
+    with simulate(Sorted) as sim:
+        sim.serve(Filter)
+        source = Merge(other=live if is_live else [0, 1], control=heartbeats())
+        sim.client().run("job", source, ["filter.events", "sorted.add"], into=live)
+    assert limit_s <= min(second for second, _ in live.written.values()) <= limit_s + 4
+    assert sum("the source control" in text for text in caplog.messages) == 1
+
+
+def test_backlog_of_a_query_does_not_shorten_the_wait_for_a_generator(monkeypatch, tmp_path):
+    monkeypatch.setattr(merge_partitions, "MAX_STALL_BESIDE_LIVE_S", 2)
+    rows = Schedule([(second, second) for second in range(12)])
+
+    class SlowQuery(Query):
+        def open(self, job):
+            pass
+
+        def read(self, position):
+            return rows.read(position)
+
+    def slow():
+        time.sleep(12)
+        yield 0
+
+    with simulate(Sorted) as sim:
+        source = Merge(rows=SlowQuery("SELECT at FROM events", url=f"sqlite:///{tmp_path}/shop.db"), slow=slow())
+        run = sim.client().run("job", source, "sorted.add")
+        assert run.stream.late == 0 and ["slow", 0] in results(run)
 
 
 def test_files_of_a_source_may_cover_the_same_times(tmp_path):
