@@ -47,6 +47,7 @@ class FailedTimers:
         self._agenda = agenda
         self._table = StateTable(job.id, RecordKind.FAILED_TIMERS - index)
         self._may_exist = bool(job.read(partial(self._table.page, limit=1)))
+        self._has_warned = False
 
     def load(self, keys: Iterable[bytes]) -> Timers:
         """Return the committed failed timers of those keys that have one."""
@@ -84,7 +85,18 @@ class FailedTimers:
             # An event that was released before the failure does not count, or a try would cause the next one.
             if position_of(event) >= timer.released_until:
                 timer.new_count += 1
+        self._warn_of_held_events(timers)
         return [key for key, timer in timers.items() if _deserves_try(timer)]
+
+    def _warn_of_held_events(self, timers: Timers) -> None:
+        """The ledger counts held events as delivered, so a job could otherwise finish without mentioning them."""
+        blocking = [timer for timer in timers.values() if timer.held_count and not _deserves_try(timer)]
+        if blocking and not self._has_warned:
+            self._has_warned = True
+            self._job.advise(
+                f"the failed timer {blocking[0].id} of {self._job.route[self._index]} holds back the later events of "
+                "its key: fix the cause, and then run `palm jobs retry`. No more such timers are logged for this stage"
+            )
 
     def save(self, timers: Timers, held: list[Entry], resumed: list[bytes], succeeded: set[bytes]) -> list[Write]:
         """Store timers and newly held events. Move the events of the `resumed` keys to the agenda, and stop reporting

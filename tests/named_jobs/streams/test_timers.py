@@ -191,7 +191,7 @@ def test_results_of_timers_feed_windows_and_their_failures_are_retried():
 
 @pytest.mark.parametrize("base", [Alarms, EventAlarms])
 @pytest.mark.parametrize("is_fixed_in_time", [True, False])
-def test_failed_timer_fires_before_the_next_events_of_its_key(base, is_fixed_in_time):
+def test_failed_timer_fires_before_the_next_events_of_its_key(caplog, base, is_fixed_in_time):
     source, is_retry = Schedule([(0, ["a", 0]), (11, ["b", 11]), (15, ["a", 15]), (27, ["a", 27])]), False
 
     class Failing(base):
@@ -203,6 +203,7 @@ def test_failed_timer_fires_before_the_next_events_of_its_key(base, is_fixed_in_
         client = sim.client()
         client.run("job", source, "alarms.set")
         assert client.named_jobs.retry("job") == (not is_fixed_in_time)
+        assert sum("holds back the later events" in text for text in caplog.messages) == (not is_fixed_in_time)
         is_retry = True
         run = client.run("job", source, "alarms.set")
         times = [now for key, now in results(run) if key == "a"]
