@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from palm.core.text.printable import one_line
 
-_IN_TEXT = re.compile(r"""(?<=\w)(://[^\s/?#@:"\[]*:)[^\s/?#"]+(?=@)""")
+_IN_TEXT = re.compile(r"""(?<=\w)(://[^\s/?#:"\[]*:)[^\s/?#"]+(?=@)""")
 
-_ENDPOINT = re.compile(r"(?:^|,)(?:--[\w-]+=)?(?:\w+://)?([\w.-]+:)(?!//)(.+?)(@)[\w.-]+:\d+(?=,|$)", re.DOTALL)
-_URL = re.compile(r"^(?:--[\w-]+=)?(?!https?://[^/:]*:\d+[/,?])[\w+]+:/(/[^/:\[]*:)(.+)(@)", re.DOTALL)
+_ENDPOINT = re.compile(r"(?:^|,)(?:--[\w-]+=)?(?:\w+://)?([\w.@-]+:)(?!/)(.+?)(@)[\w.-]+:\d+(?=[,/]|$)", re.DOTALL)
+_URL = re.compile(r"""^(?:--[\w-]+=)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
 """The password reaches to the last `@`, because it may have an unescaped one. A web address with a port has none."""
 _PARAMETER = re.compile(r"(password\s*=\s*)('(?:[^'\\]|\\.)*'|[^\s&]+)()", re.IGNORECASE)
 
@@ -45,8 +45,12 @@ def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
     for value in arguments + variables:
         in_addresses = _ENDPOINT.findall(value) or _URL.findall(value)
         yield from map(_Secret._make, in_addresses + _PARAMETER.findall(value))
+    if password := os.environ.get("PALM_ETCD_PASSWORD"):
+        yield from (_Secret(":", password, "@"), _Secret("password=", password, ""))
     for option, value in pairwise(arguments):
-        if re.fullmatch(r"--([\w-]+-)?password", option) and value:  # PALM has no such option, so its error quotes both
+        if (
+            re.fullmatch(r"--?([\w-]+-)?password", option) and value
+        ):  # PALM has no such option, so its error quotes both
             yield _Secret(f"{option} ", value, "")
 
 

@@ -118,6 +118,9 @@ CONNECTION_STRINGS = [
     "https://root:hunter2@127.0.0.1",
     "root:hunter2@127.0.0.1:2379",
     "root:my hunter2@127.0.0.1:2379",
+    "root:hunter2@127.0.0.1:2379/",
+    "postgresql:/shop:hunter2@127.0.0.1/shop",
+    "'jdbc:postgresql://shop:a/hunter2@127.0.0.1/shop'",
 ]
 
 
@@ -179,6 +182,17 @@ def test_given_password_is_hidden_only_in_its_context(source: str, text: str, mo
 def test_other_passwords_are_hidden_only_in_a_url() -> None:
     text = "root:one@10.0.0.1:2379 and amqp://shop:{}@10.0.0.2/orders"
     assert hide_passwords(text.format("two")) == text.format("***")
+
+
+def test_password_is_hidden_after_a_user_name_with_an_at_sign() -> None:
+    text = "cannot open postgresql://shop@eu:{}@10.0.0.2/orders"
+    assert hide_passwords(text.format("hunter2")) == text.format("***")
+
+
+def test_password_of_etcd_is_hidden_in_a_context(monkeypatch) -> None:
+    monkeypatch.setenv("PALM_ETCD_PASSWORD", "shop")
+    text = "shop cannot use root:{0}@10.0.0.1:2379 or password={0}"
+    assert hide_passwords(text.format("shop")) == text.format("***")
 
 
 def test_each_endpoint_of_a_list_keeps_its_host() -> None:
