@@ -20,7 +20,8 @@ from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.queues.overdue import grace_period_ns
 from palm.server.awaited_tasks import TaskRef, none_on_error, task_in_thread
-from palm.server.shared_calls import is_on_functions_thread, waiters_of_task
+from palm.server.cleanup_code import is_cleanup_frame
+from palm.server.shared_calls import Waiters, frames_of_call, is_on_functions_thread, waiters_of_task
 
 log = logging.getLogger("palm.server")
 
@@ -61,10 +62,16 @@ class CallLimit(Struct):
         """Whether the function still has time for this call, or other messages may need it."""
         if self._is_exempt():
             return True
-        calls, is_late = self.work.calls_of(self.index), self.began_at >= self._finish_at()
-        if self.is_streaming_generator and is_late and calls.gave_up_at is None and self._is_cleaning_up():
-            calls.gave_up_at = self.began_at
-        if self.began_at < self._ends_at():
+        calls, must_raise = self.work.calls_of(self.index), False
+        if self.is_streaming_generator and self.began_at >= self._finish_at():
+            waiters = waiters_of_task(self.task, self.work)
+            if waiters is not None and waiters.is_in_background:
+                return True  # it does not keep the generator from being cancelled as idle
+            if not self._is_cleaning_up(waiters):
+                must_raise = not calls.is_interruption_logged
+            elif calls.gave_up_at is None:
+                calls.gave_up_at = self.began_at
+        if self.began_at < self._ends_at() and not must_raise:
             return True
         waiters = waiters_of_task(self.task, self.work)
         if waiters is not None and (waiters.is_shielded or waiters.has_other_messages):
@@ -111,11 +118,13 @@ class CallLimit(Struct):
             calls.reader_left_at = self.work.now()
         return inf if calls.reader_left_at is None else calls.reader_left_at + FINISH_NS
 
-    def _is_cleaning_up(self) -> bool:
-        """Whether a generator is being closed or is handling an exception."""
+    def _is_cleaning_up(self, waiters: Waiters | None) -> bool:
+        """Whether a generator is being closed, is handling an exception, or is leaving a `try` or `with` block."""
         work = self.work
         is_closed = work.idle_timer is not None and work.idle_timer.cancelled()
-        return is_closed or work.is_idle_cancelled or sys.exception() is not None
+        if is_closed or work.is_idle_cancelled or sys.exception() is not None:
+            return True
+        return any(map(is_cleanup_frame, frames_of_call(waiters)))
 
     def _is_due_for_request(self, now: int) -> bool:
         timeout_at = self._callers_timeout_at()

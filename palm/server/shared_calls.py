@@ -8,9 +8,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
+import traceback
 import weakref
+from collections.abc import Iterable, Iterator
 from contextvars import Context
-from itertools import pairwise
+from itertools import chain, pairwise, takewhile
+from types import FrameType
 from typing import Any
 
 from palm.runtime.user_code.envelope import CURRENT, Work
@@ -33,7 +36,7 @@ class Waiters:
         self.is_shielded = False
         self.has_other_messages = False
         self._is_in_as_completed = False
-        futures = [task()]
+        futures: list[Any] = [task()]
         for future in futures:
             for callback, context in future._callbacks or ():
                 if _belongs_to_other_message(context, work):
@@ -49,10 +52,14 @@ class Waiters:
     def function(self) -> Any:
         """The task of the function itself, or None if it is not waiting for the call."""
         for task in self.tasks:
-            frames = (getattr(coroutine, "cr_frame", None) for coroutine in suspended_in(task()))
-            if any(frame is not None and _is_calling_frame(frame) for frame in frames):
+            if any(map(_is_calling_frame, _frames_of(task()))):
                 return task()
         return None
+
+    @property
+    def is_in_background(self) -> bool:
+        """Whether the function is not waiting for the call."""
+        return self.function is None and not self._is_in_as_completed  # which hides its waiter
 
     def is_shared(self) -> bool:
         """Whether anything but the function may need the call's result. All of the tasks must be suspended."""
@@ -60,7 +67,7 @@ class Waiters:
             return True
         function = self.function
         if function is None:
-            return not self._is_in_as_completed  # which hides its waiter
+            return self.is_in_background
         for task, waiter in pairwise(self.tasks):
             if task() is function:
                 break
@@ -92,6 +99,29 @@ def is_on_functions_thread() -> bool:
     while frame is not None and not _is_calling_frame(frame):
         frame = frame.f_back
     return frame is not None
+
+
+def frames_of_call(waiters: Waiters | None) -> Iterable[FrameType]:
+    """Return the frames that are making the current call, and those of the tasks that wait for it."""
+    if waiters is None:
+        return takewhile(lambda frame: not _is_calling_frame(frame), _stack())
+    return chain.from_iterable(_frames_of(task()) for task in waiters.tasks)
+
+
+def _frames_of(task: Any) -> Iterator[FrameType]:
+    outermost = getattr(task.get_coro(), "cr_frame", None)
+    if task is asyncio.current_task():  # a running coroutine does not reveal the ones that it awaits
+        for frame in _stack():
+            yield frame
+            if frame is outermost:
+                return
+    for suspended in suspended_in(task):
+        if found := getattr(suspended, "cr_frame", None) or getattr(suspended, "ag_frame", None):
+            yield found
+
+
+def _stack() -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
 
 
 def _is_calling_frame(frame: Any) -> bool:

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -107,6 +107,41 @@ class Front(palm.RegisteredServer):
         yield "connected"
         await self.load([12] * 4)
 
+    @asynccontextmanager
+    async def lock(self) -> AsyncIterator[None]:
+        await self.acall("back.sleeps", 0)
+        try:
+            yield
+        finally:
+            await self.acall("back.sleeps", 0)
+            note("unlocked")
+
+    async def ends_late(self, how: str) -> AsyncIterator[str]:
+        yield "connected"
+        if how == "with":
+            for _ in range(2):
+                async with self.lock():
+                    await self.acall("back.sleeps", 32)
+            return
+        try:
+            await self.acall("back.sleeps", 32)
+        finally:
+            await asyncio.gather(self.acall("back.sleeps", 0))
+            note("unlocked")
+
+    def ends_late_plainly(self, _: str) -> Iterator[str]:
+        try:
+            yield "connected"
+            self.call("back.sleeps", 32)
+        finally:
+            self.call("back.sleeps", 0)
+            note("unlocked")
+
+    async def starts_a_load(self, _: bool) -> AsyncIterator[str]:
+        self.loading = asyncio.create_task(self.load([32, 1]))
+        yield "connected"
+        await self.acall("back.sleeps", 34)
+
     def follows_plainly(self, has_news: bool) -> Iterator[str]:
         try:
             yield "connected"
@@ -184,6 +219,18 @@ def test_abandoned_generator_finishes_its_call_and_cleans_up(function: str, has_
     times = times_of(lambda client: leave(client.stream(f"front.{function}", has_news)), 49)
     assert times.pop("closed") in ([46], [47]) and times == {"polled": [12, 24, 36], "cleaned": [40, 44]}
     assert caplog.text.count("because its reader left over 30 s ago") == 1
+
+
+@pytest.mark.parametrize(
+    ("function", "how"), [("ends_late", "with"), ("ends_late", "finally"), ("ends_late_plainly", "finally")]
+)
+def test_abandoned_generator_cleans_up_without_an_exception(function: str, how: str, caplog) -> None:
+    assert times_of(lambda client: leave(client.stream(f"front.{function}", how)), 33) == {"unlocked": [32]}
+    assert ("was interrupted" in caplog.text) == (how == "with")  # which tries to take the lock again
+
+
+def test_background_task_of_an_abandoned_generator_continues() -> None:
+    assert times_of(lambda client: leave(client.stream("front.starts_a_load", False)), 35) == {"loaded": [33]}
 
 
 @pytest.mark.long
