@@ -207,11 +207,12 @@ class LinkPool:
 
     def can_resend_to(self, link: Link | None, stage: Stage) -> bool:
         """Whether a message can be resent to the instance that first received it, even though that instance is no
-        longer chosen for new messages. A draining instance answers it from its cache, unless it is a reducer.
+        longer chosen for new messages. A draining instance answers it from its cache, unless it is a reducer, and so
+        does a sink whose job has moved to another instance.
         """
         if link is None or self.links.get(link.instance.peer) is not link:
             return False
-        if link.draining:
+        if link.draining or (link.instance.join and link.instance.hands_over):
             return link.instance.hands_over and link.is_responding and not kind_named(link.instance.kind).reduces
         server = self._servers[link.instance.server]
         has_subset = stage.function in server.subsets and len(server.sorted_peers) > MIN_SUBSET

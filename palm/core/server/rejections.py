@@ -120,10 +120,10 @@ class Rejections:
             return False
         return self._state.draining or not (header.at_most_once and header.parts)
 
-    def decline(self, sender: Peer | None, batch: Batch) -> list[Effect]:
-        """Tell an earlier stage not to resend these messages to this instance, if it is draining."""
+    def decline(self, sender: Peer | None, batch: Batch, *, has_moved: bool = False) -> list[Effect]:
+        """Tell an earlier stage not to resend these messages here, if this instance drains or their job has moved."""
         header = batch.header
-        if sender is None or header.direction or not (self._state.draining and header.stage):
+        if sender is None or header.direction or not header.stage or not (self._state.draining or has_moved):
             return []
         return [SendControl(sender, Declined(header.job, tuple(sorted(set(map(int, batch.sequences)))), header.stage))]
 
