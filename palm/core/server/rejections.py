@@ -205,8 +205,9 @@ class Rejections:
         rejection includes the delivery attempt number, and any later duplicate of that attempt is rejected too.
         """
         attempts = None
-        if table is not None and header.at_most_once and not header.parts:
-            attempts = table.mark_rejected(sequences)
+        if table is not None and header.at_most_once:
+            # Parts need the number too: an earlier stage may have raised it, and ignores a resend with a lower one.
+            attempts = table.attempts(sequences) if header.parts else table.mark_rejected(sequences)
         count = len(sequences)
         stage_name = str(header.target).encode() if header.stage else b""
         batch = Batch(
