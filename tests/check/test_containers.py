@@ -7,6 +7,7 @@ import pytest
 SERVER = """
 import json, sqlite3
 from dataclasses import dataclass
+from datetime import date
 from typing import Literal
 import palm
 
@@ -54,6 +55,7 @@ MERGES = {
 LIMITS = {
     "sum": ("names: list[str]", LIMITED.format("len(old.keys() | names) > 30", "names")),
     "partly used": ("names: list[str]", LIMITED.format("len([*'123456', *(old.keys() | names)]) > LIMIT", "names")),
+    "dates": ("days: list[date]", LIMITED.format("len(old.keys() | set(map(str, days))) > 40", "map(str, days)")),
     "records": (
         "guests: list[Guest]",
         LIMITED.format("len(old.keys() | {guest.name for guest in guests}) >= 15", "[guest.name for guest in guests]"),

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
+from datetime import date, timedelta
 from itertools import islice, pairwise
 from string import ascii_lowercase
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ from palm.testing.checker.trials import Trial
 MAX_LENGTH = 100
 """The largest number that is tried as a length. A function may make a query for each item, in each run of a race."""
 
+_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _LAST_NUMBER = re.compile(r"\d+(?=\D*$)")
 
 
@@ -119,7 +122,11 @@ def _nth_item(item: Any, distance: int) -> Any:
 
 
 def _nth_text(text: str, distance: int) -> str:
-    """Count on from the last number in a text, or else from its first letter: `a`, `b`, ... `z`, `ba`, `bb`."""
+    """Count on from a text's date, its last number, or else its first letter: `a`, `b`, ... `z`, `ba`, `bb`."""
+    if day := _DATE.match(text):
+        with suppress(ValueError, OverflowError):  # it only looks like a date
+            later = date.fromisoformat(day[0]) + timedelta(days=distance)
+            return later.isoformat() + text[day.end() :]
     if number := _LAST_NUMBER.search(text):
         digits = str(int(number[0]) + distance).zfill(len(number[0]))
         return text[: number.start()] + digits + text[number.end() :]
