@@ -17,6 +17,8 @@ your roles must keep their default right to call `pg_logical_emit_message`.
 still shows lists and states, which may be stale, but raises `JournalError` in place of a write or of a definite answer
 such as `NoSuchTask`, so retry.
 
+**Deleted data** can remain in the free pages of a SQLite file until they are used again. To erase it, run `VACUUM`.
+
 **PgBouncer** works in transaction mode, but then delivers no notifications, so tasks start later. Open a psycopg
 connection that you pass as `connection=` with `prepare_threshold=None`, unless your PgBouncer supports prepared
 statements.

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from palm.named_jobs.run_state import SourceStatus
 
 MAX_PAUSE_S = 1.0
-"""How long the other sources wait for the one that holds the watermark, whose records may never reach the stage."""
+"""How long the other sources pause while the one that is furthest behind catches up.
+
+The pause has a limit because a filter may drop that source's records, and then it would never catch up.
+"""
 
 READ_WAIT_S = 0.1
 """How long `read` waits for a batch. Pauses end and sources stall without a notification, so it has to look again."""
@@ -40,14 +43,20 @@ class Merge(Connector):
     field types the cells of a CSV file, and says whether a record is text or bytes.
 
     How the sources interleave is unspecified: a `KeyedServer` sees it, but a `TimedServer` with `time` does not. The
-    job prefers to read the source that holds the watermark, so that few events have to wait, and `palm why` names it.
+    job prefers to read the source that holds back the watermark, so that few events wait, and `palm why` names it.
 
-    A source class is idle while its `read` returns nothing. A generator between two items is only waiting, and so is a
-    class that usually answers promptly, once a `read` takes two seconds. A stage ignores a waiting source after its
-    `idle`. Without `idle`, it warns after 5 seconds, and waits for 15 minutes, or for one minute if a *live* source
-    still delivers records. Records that the waiting source gives after that may be late. Any source counts as live,
-    except for sequences, `Files`, `Query` and `Kafka` with `follow=False`. Records that a filter drops do not restart
-    a generator's wait.
+    A source class is *idle* while its `read` returns nothing. A generator between two items is only *waiting*, and so
+    is a class that usually answers promptly, once a `read` takes two seconds. A stage waits for such a source, and
+    warns after 5 seconds. Records that the source gives after the stage has stopped waiting may be late.
+
+    | The stage | waits for |
+    | --- | --- |
+    | has `idle` | its `idle` |
+    | has no `idle`, and a *live* source still delivers records | one minute |
+    | has no `idle`, otherwise | 15 minutes |
+
+    Every source counts as live, except for sequences, `Files`, `Query` and `Kafka` with `follow=False`. Records that
+    a filter drops do not restart the wait for a generator.
 
     Args:
         **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in

@@ -158,7 +158,7 @@ class OutcomeQueue:
         with self._threads.changed:
             recorded = self._recorded
             self._awaited = recorded
-            self.set_preparing(False)
+            self.set_preparing(False)  # also wakes the committer
             self._threads.wait(lambda: self._committed >= recorded)
 
     def take_reports(self) -> list[Progress]:

@@ -128,7 +128,8 @@ class PalmMachine(RuleBasedStateMachine):
           shared with the servers and is not reset, so clear it here.
 
         Unlike `palm check`, the machine neither redirects connections nor starts services by itself. Call
-        `sim.postgres`, `sim.redis` or `sim.http` for each service. Only the instances of `server` get faults.
+        `sim.postgres`, `sim.redis` or `sim.http` for each service, and keep the client that `sim.redis` returns if
+        your machine reads Redis. Only the instances of `server` get faults.
 
         Args:
             sim: The simulation of this example, which has no servers yet.

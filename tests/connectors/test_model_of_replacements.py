@@ -141,8 +141,7 @@ def test_a_crash_at_any_step_is_repaired_by_the_next_run(
         for action in write, job.finish:
             if job.is_killed_in(action, steps):
                 was_killed = True
-                # Limit in docs/nightly-jobs.md: "Readers can see both versions for that moment, and after a crash in
-                # that moment until you run the job again."
+                # Limit in docs/nightly-jobs.md: "Between those two steps, readers see both versions."
                 assert folder.rows() >= old.keys() or folder.rows() >= kept | job.rows.keys()
                 job.open()
                 action()
@@ -210,8 +209,8 @@ def test_jobs_that_overlap_delete_only_what_they_found_at_their_start(process: P
         assert folder.rows() == written.keys() - deletable
         assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
         if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
-            # Limit in docs/nightly-jobs.md: "Later runs and retries of a job keep its own files and those of later
-            # jobs, so two jobs that replace a folder at the same time may leave both outputs."
+            # Limit in docs/nightly-jobs.md: "Two jobs that replace a folder at the same time may therefore leave both
+            # outputs."
             reach("both outputs stay")
 
     check()
@@ -271,8 +270,7 @@ def test_each_request_of_a_replacement_on_s3_fails_in_turn(s3, client: Client) -
         rows = [{"day": "a/b", "n": 4}, {"day": "[2]", "n": 5}]
         with suppress(ConnectorError):
             load("new", folder, rows)
-        # Limit in docs/nightly-jobs.md: "Readers can see both versions for that moment, and after a crash in
-        # that moment until you run the job again."
+        # Limit in docs/nightly-jobs.md: "Between those two steps, readers see both versions."
         assert rows_in(folder) >= old or rows_in(folder) >= new
         s3.refusal = lambda request: None
         load("new", folder, rows)
