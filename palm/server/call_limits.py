@@ -6,10 +6,12 @@ background hold no worker. They end the function's wait, and never a call that o
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from contextvars import ContextVar
 from math import inf
+from typing import NoReturn
 
 from msgspec import Struct
 
@@ -33,6 +35,9 @@ FINISH_NS = 30_000_000_000
 
 CLEANUP_CALLS_NS = 10_000_000_000
 """How long it may then make calls to clean up."""
+
+MAX_REFUSED_CALLS = 3
+"""How many of an abandoned generator's calls raise `JobCancelled`, apart from clean-up, before it is cancelled."""
 
 BEFORE_HANG_NS, CLEANUP_BEFORE_HANG_NS = 2_000_000_000, 500_000_000
 """After a plain function's own timeout, how long before its grace period ends its calls and its clean-up calls do."""
@@ -59,7 +64,10 @@ class CallLimit(Struct):
     is_cancelled: bool = False
 
     def allows_start(self, origin: Origin) -> bool:
-        """Whether the function still has time for this call, or other messages may need it."""
+        """Whether the function still has time for this call, or other messages may need it.
+
+        Raises asyncio.CancelledError if an abandoned generator keeps ignoring the refusals.
+        """
         if self._is_exempt():
             return True
         calls, must_raise = self.work.calls_of(self.index), False
@@ -78,7 +86,19 @@ class CallLimit(Struct):
             self.work.loop.call_soon(self._end_wait, origin)
             return True
         self._interrupt()
+        if self.is_streaming_generator and self.began_at >= self._finish_at() and not self._is_cleaning_up(waiters):
+            calls.refused_count += 1
+            if calls.refused_count > MAX_REFUSED_CALLS:
+                self._cancel_generator(waiters)
         return False
+
+    def _cancel_generator(self, waiters: Waiters | None) -> NoReturn:
+        """End a loop that catches every error. Refused calls do not wait, so it would spin or block the event loop."""
+        self.work.is_idle_cancelled = True
+        function = None if waiters is None else waiters.function
+        if function is not None and function is not asyncio.current_task():
+            function.cancel()  # `gather` may swallow the error of this task
+        raise asyncio.CancelledError
 
     def __call__(self, origin: Origin) -> Stop | None:
         work, now = self.work, self.work.now()

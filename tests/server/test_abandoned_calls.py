@@ -61,6 +61,15 @@ PRIVATE_WAITS = {
 }
 
 
+MAX_POLLS = 50
+POLLS = {
+    "call": lambda server: server.acall("back.sleeps", 8),
+    "pause": lambda server: server.acall("back.sleeps", 8),
+    "gather": lambda server: asyncio.gather(server.acall("back.sleeps", 8), return_exceptions=True),
+    "thread": lambda server: asyncio.to_thread(server.call, "back.sleeps", 8),
+}
+
+
 class Front(palm.RegisteredServer):
     loading = None
 
@@ -136,6 +145,29 @@ class Front(palm.RegisteredServer):
         finally:
             self.call("back.sleeps", 0)
             note("unlocked")
+
+    async def ignores_errors(self, how: str) -> AsyncIterator[str]:
+        try:
+            yield "connected"
+            for _ in range(MAX_POLLS):
+                try:
+                    await POLLS[how](self)
+                except Exception:
+                    if how == "pause":
+                        await asyncio.sleep(1)
+            note("kept polling")
+        finally:
+            note("ended")
+
+    def ignores_errors_plainly(self, _: str) -> Iterator[str]:
+        try:
+            yield "connected"
+            for _ in range(MAX_POLLS):
+                with suppress(Exception):
+                    self.call("back.sleeps", 8)
+            note("kept polling")
+        finally:
+            note("ended")
 
     async def starts_a_load(self, _: bool) -> AsyncIterator[str]:
         self.loading = asyncio.create_task(self.load([32, 1]))
@@ -227,6 +259,13 @@ def test_abandoned_generator_finishes_its_call_and_cleans_up(function: str, has_
 def test_abandoned_generator_cleans_up_without_an_exception(function: str, how: str, caplog) -> None:
     assert times_of(lambda client: leave(client.stream(f"front.{function}", how)), 33) == {"unlocked": [32]}
     assert ("was interrupted" in caplog.text) == (how == "with")  # which tries to take the lock again
+
+
+@pytest.mark.parametrize(
+    ("function", "how"), [*(("ignores_errors", how) for how in POLLS), ("ignores_errors_plainly", "")]
+)
+def test_abandoned_generator_that_ignores_errors_ends(function: str, how: str) -> None:
+    assert list(times_of(lambda client: leave(client.stream(f"front.{function}", how)), 55)) == ["ended"]
 
 
 def test_background_task_of_an_abandoned_generator_continues() -> None:

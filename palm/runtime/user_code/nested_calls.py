@@ -16,6 +16,8 @@ class NestedCalls:
         self.gave_up_at: int | None = None
         """The time (ns) at which a call first raised because its time was up. Later calls are clean-up."""
         self.is_interruption_logged = False
+        self.refused_count = 0
+        """How many calls of an abandoned generator were refused, apart from clean-up."""
         self.reader_left_at: int | None = None
         """The time (ns) at which a generator's call first noticed that the reader of its stream had left."""
         self._pending: dict[object, Route] = {}

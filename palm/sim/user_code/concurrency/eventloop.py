@@ -175,7 +175,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             INHERITED.set(origin)
             try:
                 result = func(*args)
-            except Exception as error:  # the future carries it to the caller
+            except (Exception, asyncio.CancelledError) as error:  # the future carries it to the caller
                 self.call_soon(_end, future, future.set_exception, error)
             else:
                 self.call_soon(_end, future, future.set_result, result)
