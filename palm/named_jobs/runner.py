@@ -271,7 +271,7 @@ class NamedJobRunner:
                 sink.finish()
         if shared.threads.late_error is not None:
             raise shared.threads.late_error
-        ended = shared.journal.transact(partial(self._record_finish, claim))
+        ended = shared.journal.transact(partial(self._record_finish, claim, shared.traits.is_stateful))
         if self._is_incremental and ended.state == "finished":
             last_run = shared.journal.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
             logging.getLogger("palm.client.progress").info("job %r: %s", job.name, last_run)
@@ -314,9 +314,10 @@ class NamedJobRunner:
             traits=shared.traits,
         )
 
-    def _record_finish(self, claim: Claim, tx: Transaction) -> JobInfo:
+    def _record_finish(self, claim: Claim, is_stream: bool, tx: Transaction) -> JobInfo:
         _record_end(claim, "finished", "", tx)
-        forget_status(tx, claim.job.id)
+        if is_stream:
+            forget_status(tx, claim.job.id)
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         assert job is not None, "the job has just been updated"
         if self._is_incremental and job.state == "finished":
