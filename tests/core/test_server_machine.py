@@ -132,6 +132,12 @@ class ServerMachine(RuleBasedStateMachine):
                 reach("duplicate of a rejected attempt at an idle instance")
             self.send_in(number, [last], 0, self.rejected[last] + increase)
 
+    @precondition(lambda self: self.linked and not self.draining)
+    @rule()
+    def repeat_a_rejected_attempt_when_idle(self) -> None:
+        """Random arguments rarely give this case."""
+        self.receive_too_many(AT_MOST_ONCE, finishes=True, attempts=[0])
+
     @precondition(lambda self: self.running)
     @rule(data=st.data())
     def finish(self, data: st.DataObject) -> None:
@@ -209,7 +215,10 @@ class ServerMachine(RuleBasedStateMachine):
             words = text.split()
             if words[0] == "remembers":
                 held[int(words[-1])] += int(words[1])
-        assert self.server.node._forwarder.outbox.count <= BOUND and self.server.node._replies.count <= BOUND
+        assert self.server.node._forwarder.outbox.count <= BOUND
+        # An at-most-once message is never resent, so its answer is kept. Only the client's window bounds those.
+        buffered = self.server.node._replies._buffered.get(CLIENT, [])
+        assert sum(len(batch) for batch in buffered if not batch.header.at_most_once) <= BOUND
         for number in NUMBERS:
             ran = self.invoked.get(self.job(number), {})
             expected = 0 if number in self.ended else sum(1 for sequence in ran if sequence >= self.floor[number])

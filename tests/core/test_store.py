@@ -173,6 +173,13 @@ class StoreMachine(RuleBasedStateMachine):
                 if change.kind == "set" and not dropped:
                     assert self.model[key] == bytes(change.value)
 
+    @rule(caller=st.integers(0, 1), key=KEYS, value=VALUES, prefix=st.sampled_from(["s/", "t/", ""]))
+    def set_drop_and_watch(self, caller: int, key: str, value: bytes, prefix: str) -> None:
+        """Random steps rarely come in this order."""
+        self.set(caller, key, value)
+        self.drop(caller, prefix)
+        self.watch(2, "")
+
     @invariant()
     def it_counts_its_bytes(self) -> None:
         assert self.store.bytes == sum(len(key) + len(value) for key, value in self.model.items())
