@@ -127,7 +127,7 @@ def public_values() -> dict[str, Any]:
     import palm.otel
     import palm.testing
 
-    values = {}
+    values: dict[str, Any] = {}
     for module, prefix in ((palm, ""), (palm.testing, ""), (palm.django, "django."), (palm.otel, "otel.")):
         values |= {prefix + name: getattr(module, name) for name in module.__all__}
     values["django.testing.start_workers"] = palm.django.testing.start_workers

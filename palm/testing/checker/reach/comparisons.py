@@ -27,7 +27,7 @@ def compared_at(code: CodeType, line: int, variables: Variables) -> Iterator[lis
 
 def _operands_in(trees: list[ast.AST], variables: Variables) -> list[object]:
     """Return the strings and numbers that some expressions name, including those in rows and other containers."""
-    operands = []
+    operands: list[object] = []
     for tree in trees:
         for node in ast.walk(tree):
             operands += map(_as_number, items_in(_value_of(node, variables), depth=1))
