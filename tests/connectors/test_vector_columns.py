@@ -6,7 +6,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.connectors.files import arrow_columns, parquet_writer
@@ -43,6 +43,18 @@ def test_folder_is_the_same_as_one_that_is_written_number_by_number(later: list[
         assert quick == write_folder(files, False)
     if str in map(type, quick):
         reach("rejected")
+
+
+@settings(max_examples=scaled(300))
+@given(st.lists(rows, min_size=1, max_size=3), st.sampled_from([None, ["double"], ["decimal"]]), st.booleans())
+@example(['{"v":[0.5],"id":1}\n', '{"v":[0.25],"id":2}\n'], ["double"], False)
+@example(['{"v":[0.5],"id":1}\n', '{"v":[0.1234567890123456789],"id":1.5}\n'], None, False)
+def test_first_file_has_the_schema_that_a_survey_of_all_rows_gives(lines, hint, has_hints):
+    files = [({"v": hint}, "".join(lines).encode())]
+    quick = write_folder(files, has_hints)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(parquet_writer, "parse_lines", lambda *_: None)
+        assert quick == write_folder(files, has_hints)
 
 
 @given(st.lists(st.floats(-1e20, 1e20), min_size=1, max_size=4))

@@ -18,11 +18,11 @@ import pyarrow.json
 from palm.named_jobs.row_values import has_long_number
 from palm.payloads.column_types import ColumnType, kind_of
 
-_NATIVE_KINDS = {
+NATIVE_KINDS = {
     pyarrow.null(): "", pyarrow.bool_(): "bool", pyarrow.int64(): "int64", pyarrow.float64(): "double",
     pyarrow.string(): "string",
 }  # fmt: skip
-_VECTOR = pyarrow.list_(pyarrow.float64())
+VECTOR = pyarrow.list_(pyarrow.float64())
 _VECTOR_HINTS: tuple[ColumnType, ...] = (None, [None], ["double"])
 _DATE = r"[1-9]\d{3}-\d\d-\d\d"
 
@@ -30,7 +30,7 @@ _DATE = r"[1-9]\d{3}-\d\d-\d\d"
 def parse_lines(lines: bytes, schema: Any, types: ColumnType) -> Any:
     """Return the table, or None if a row needs more care or may not fit the schema."""
     declared: dict[str, ColumnType] = types if isinstance(types, dict) else {"value": types}
-    vectors = [field for field in schema if field.type == _VECTOR and declared.get(field.name) in _VECTOR_HINTS]
+    vectors = [field for field in schema if field.type == VECTOR and declared.get(field.name) in _VECTOR_HINTS]
     if vectors:
         return _parse_with_vectors(lines, schema, declared, vectors)
     patterns = [_pattern_of(field, declared.get(field.name)) for field in schema]
@@ -68,7 +68,7 @@ def _parse_with_vectors(lines: bytes, schema: Any, types: dict[str, ColumnType],
             return None
         if not set(map(type, chain.from_iterable(filter(None, values)))) <= {float, NoneType}:
             return None
-        columns[name] = pyarrow.array(values, _VECTOR)
+        columns[name] = pyarrow.array(values, VECTOR)
     if any(rows) or len(others):
         if (table := parse_lines(_encode_lines(rows), others, types)) is None:
             return None
@@ -81,8 +81,8 @@ def _pattern_of(field: Any, column_type: ColumnType) -> str | None:
     kind = kind_of(column_type)
     if field.metadata:  # text for values of any type
         return None
-    if field.type in _NATIVE_KINDS:
-        return "" if column_type in (None, _NATIVE_KINDS[field.type]) else None
+    if field.type in NATIVE_KINDS:
+        return "" if column_type in (None, NATIVE_KINDS[field.type]) else None
     if kind == "decimal" and pyarrow.types.is_decimal(field.type):
         whole, fraction = field.type.precision - field.type.scale, field.type.scale
         return rf"-?0?\d{{0,{whole}}}(\.\d{{0,{fraction}}})?"

@@ -12,9 +12,9 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 import pyarrow.parquet
 
 from palm.connectors.files.arrow_columns import ColumnSurvey, completed, to_array, written_type
-from palm.connectors.files.arrow_lines import parse_lines
+from palm.connectors.files.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.csv_writer import Rows
-from palm.connectors.files.line_batches import batches_of_lines, typed_batches
+from palm.connectors.files.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.locations import Location
 from palm.connectors.files.parquet import read_parquet
 from palm.connectors.files.parquet_encodings import encoding_options
@@ -174,16 +174,33 @@ def folder_tables(
     the rows `earlier`, and the tables to write. Raises ResultRejected if a value would change.
     """
     parts = [lambda: io.BytesIO(lines)]
-    if stored is not None and _is_settled(stored, hints) and not _DOUBTFUL_ZERO.search(lines):
+    likely = stored
+    if stored is None and not earlier:
+        likely = _schema_of_first_vector(lines, types, hints)
+    if likely is not None and _is_settled(likely, hints) and not _DOUBTFUL_ZERO.search(lines):
         # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
-        tables = [parse_lines(batch, stored, types) for batch in batches_of_lines(parts, scale=8)]
+        tables = [parse_lines(batch, likely, types) for batch in batches_of_lines(parts, scale=8)]
         if all(table is not None for table in tables):  # so the rows add nothing to the schema
-            return stored, tables
+            return likely, tables
     schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
     if stored is not None:
         schema = extended(stored, schema)
     written = written_schema(schema)
     return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
+
+
+def _schema_of_first_vector(lines: bytes, types: ColumnType, hints: JobTypes | None) -> Schema | None:
+    """Return the schema of the first row if it has a list of floats, whose survey would cost more than writing it.
+
+    Its other columns must have JSON's own types, because a decimal's digits and a time zone depend on all rows.
+    """
+    rows = decode_typed_rows(io.BytesIO(lines).readline(), types)
+    schema = _schema_with_hints([(rows, types)], hints)
+    if set(schema.types) - set(NATIVE_KINDS) != {VECTOR}:
+        return None
+    if not rows or schema.names != list(rows[0]):  # later rows would decide the order of the missing columns
+        return None
+    return schema
 
 
 def _is_settled(schema: Schema, hints: JobTypes | None) -> bool:
