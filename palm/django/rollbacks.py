@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from typing import Any, Callable, Iterator
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 
 _QUERY = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
@@ -61,9 +61,12 @@ def _watch_of(connection: Any) -> _Watch | None:
 
 
 def _announce_committed_write() -> None:
-    """Tell this thread's open transactions that its work is going to another database."""
+    """Tell this thread's open transactions that its work is going to another database.
+
+    The default database is left out. Beside a block on it, a write elsewhere may be just an audit log or a cache.
+    """
     for connection in connections.all(initialized_only=True):
-        if connection.in_atomic_block and (watch := _watch_of(connection)):
+        if connection.alias != DEFAULT_DB_ALIAS and connection.in_atomic_block and (watch := _watch_of(connection)):
             watch.has_work_elsewhere = True
 
 
@@ -72,7 +75,7 @@ class _Watch:
 
     def __init__(self, connection: Any) -> None:
         self.has_work_elsewhere = False
-        """Whether the thread has committed a write on another connection during this transaction."""
+        """Whether this transaction counts as reading for work that the thread has committed on another connection."""
         self._connection = connection
         self._has_read = False
         self._has_written = False

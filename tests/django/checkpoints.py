@@ -98,7 +98,7 @@ class Program:
     def commit_if_outside_blocks(self, alias: str) -> None:
         if all(block.alias != alias for block in self.blocks):
             for block in self.blocks:
-                block.transaction.has_work_elsewhere = True
+                block.transaction.has_work_elsewhere = block.alias != "default"
 
     def execute(self, alias: str, sql: str) -> None:
         self.transaction_on(alias).has_work = True
@@ -179,6 +179,15 @@ def test_block_that_fails_before_a_bulk_write_drops_its_value(message: SimpleNam
         progress.set_progress(6)
         raise ConnectionError
     assert message.progress == (6 if cannot_write else None)
+
+
+def test_audit_log_in_another_database_does_not_save_the_value_of_a_failed_block(message: SimpleNamespace) -> None:
+    with watching_rollbacks(), suppress(ConnectionError), transaction.atomic():
+        connections["default"].cursor().execute("SELECT number FROM items")
+        connections["legacy"].cursor().execute("INSERT INTO items VALUES (1)")
+        progress.set_progress(6)
+        raise ConnectionError
+    assert message.progress is None
 
 
 @pytest.mark.reaches(
