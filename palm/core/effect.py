@@ -68,6 +68,8 @@ class Invoke(Struct):
     """
     queued: int = 0
     """How long the messages have waited in this instance so far (ns)."""
+    backoff_ns: int = 0
+    """If the batch is one message that is being retried, how long it must wait first."""
 
 
 class Withdraw(Struct):

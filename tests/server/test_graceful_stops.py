@@ -47,6 +47,14 @@ class Steps:
             raise ConnectionError
         return self.message.tries
 
+    @palm.function(retries=1)
+    def throttled(self, seconds: float) -> float:
+        if self.message.tries == 1:
+            time.sleep(1)
+            self.raised_at = time.monotonic()
+            raise palm.Retry(delay=seconds)
+        return time.monotonic() - self.raised_at
+
     def on_stop(self) -> None:
         STOPPED_AT.append(time.monotonic())
 
@@ -99,6 +107,18 @@ def test_retry_does_not_repeat_a_first_stage_that_has_exited() -> None:
         sim.run(0.2)
         sim.drain("first[0]")
         assert list(results) == [3, 3] and set(RUNS.values()) == {1}
+
+
+def test_retry_waits_for_its_delay_after_the_first_stage_has_exited() -> None:
+    with Simulation(seed=1) as sim:
+        client = start(sim, Plain, first=1, second=1)
+        results = client.submit(client.job([12.0], ["first.check", "second.throttled"], returns=float))
+        sim.run(0.2)
+        sim.drain("first[0]")
+        sim.run(0.7)
+        sim.restart("first[0]")
+        [waited_s] = results
+        assert waited_s >= 12 and RUNS["check", 12] == 1
 
 
 def test_leader_hands_over_at_once_and_collects_the_results_of_its_workers() -> None:

@@ -154,7 +154,8 @@ class Completion:
         if header.is_call:
             self._shedder.adjust_count(header, 1, now)
         again = AcceptedBatch(header, table, accepted.expires, 1, batch, accepted.sender, None)
-        return [Invoke(self._in_flight.add_batch(again, now), batch, accepted.expires, returnable=False)]
+        invoke_id = self._in_flight.add_batch(again, now)
+        return [Invoke(invoke_id, batch, accepted.expires, returnable=False, backoff_ns=retry.delay)]
 
     def _on_abandoned(self, accepted: AcceptedBatch, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.
