@@ -93,7 +93,7 @@ class CallLimit(Struct):
         return False
 
     def _cancel_generator(self, waiters: Waiters | None) -> NoReturn:
-        """End a loop that catches every error. Refused calls do not wait, so it would spin or block the event loop."""
+        """End a loop that catches every error. Its calls are refused, so it would spin forever."""
         self.work.is_idle_cancelled = True
         function = None if waiters is None else waiters.function
         if function is not None and function is not asyncio.current_task():

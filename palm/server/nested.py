@@ -41,6 +41,9 @@ from palm.server.store_origin import Origins
 from palm.tasks.requests import TaskOptions
 from palm.wire.metadata import metadata_of
 
+REFUSAL_PAUSE_S = 0.01
+"""How long a coroutine's refused call takes, so that a loop with a bare `except` cannot block the event loop."""
+
 
 class NestedCallOptions(TypedDict, total=False):
     """The options of a server's `call` and `remote` that do not affect the result type."""
@@ -127,7 +130,12 @@ def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
 
 
 async def acall(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    end_wait, end_call = _prepare_call(server, route, options), _begin_call(server, route)
+    try:
+        end_wait = _prepare_call(server, route, options)
+    except JobCancelled:
+        await asyncio.sleep(REFUSAL_PAUSE_S)
+        raise
+    end_call = _begin_call(server, route)
     try:
         result = await async_client(server).call(route, payload, **options)
     except BaseException as error:  # re-raised

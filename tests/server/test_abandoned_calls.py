@@ -159,6 +159,15 @@ class Front(palm.RegisteredServer):
         finally:
             note("ended")
 
+    async def ignores_cancellation(self, _: str) -> AsyncIterator[str]:
+        yield "connected"
+        for _ in range(MAX_POLLS):
+            turn = asyncio.Event()
+            asyncio.get_running_loop().call_soon(turn.set)
+            with suppress(JobCancelled, asyncio.CancelledError):  # as a bare `except` does
+                await self.acall("back.sleeps", 8)
+        note("shared the loop" if turn.is_set() else "blocked the loop")
+
     def ignores_errors_plainly(self, _: str) -> Iterator[str]:
         try:
             yield "connected"
@@ -266,6 +275,11 @@ def test_abandoned_generator_cleans_up_without_an_exception(function: str, how: 
 )
 def test_abandoned_generator_that_ignores_errors_ends(function: str, how: str) -> None:
     assert list(times_of(lambda client: leave(client.stream(f"front.{function}", how)), 55)) == ["ended"]
+
+
+def test_abandoned_generator_that_ignores_cancellation_does_not_block_other_functions() -> None:
+    times = times_of(lambda client: leave(client.stream("front.ignores_cancellation", "")), 55)
+    assert list(times) == ["shared the loop"]
 
 
 def test_background_task_of_an_abandoned_generator_continues() -> None:
