@@ -159,6 +159,26 @@ def test_credentials_for_one_prefix_are_enough(s3, client):
     assert sorted(s3.contents("team/out")["team/out.csv"].split()) == [b"1", b"2", b"day"]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "warnings"),
+    [
+        ("{id}.jsonl", "{id}.jsonl", 1),
+        ("{id}/a.jsonl", "{id}/a.jsonl", 1),
+        ("a-{id}.jsonl", "b-{id}.jsonl", 0),
+    ],
+)
+def test_the_files_of_other_jobs_cost_few_requests(s3, client, monkeypatch, caplog, old, new, warnings):
+    monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "2")
+    for number in range(80):
+        s3.put("out/" + old.format(id=f"abcdef12-{359_000_000_000 + number}"), b"1\n")
+    monkeypatch.setattr("palm.connectors.files.folder_layout._SAMPLE_NAMES", 2)
+    requests = []
+    s3.refusal = requests.append
+    client.run("job", [b"1"], "letters.echo", into=s3.files(f"out/{new}"))
+    assert len(requests) < 30
+    assert caplog.text.count("has files of another job") == warnings
+
+
 def test_a_missing_bucket_is_not_created(s3, client):
     s3.bucket = "shoop"
     with pytest.raises(BadRequest, match="the bucket 'shoop' does not exist"):

@@ -6,8 +6,8 @@ import glob
 import os
 import posixpath
 import re
-from functools import cached_property
-from typing import Iterator, Sequence
+from itertools import islice
+from typing import Iterable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.locations import Location, split_compression
@@ -18,6 +18,8 @@ from palm.errors import ResultRejected
 MAX_NAME_BYTES = 255
 _MAX_LEVELS = 8
 """How deep to look into Hive's folders for a warning. Symbolic links could form a cycle."""
+_SAMPLE_NAMES = 1000
+"""How many names of each level to look at for that warning. S3 lists this many in one request."""
 
 _UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
 """Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
@@ -44,8 +46,8 @@ class FolderLayout:
         self._directory = directory + slash
         self._partition = re.compile("".join(f"{re.escape(column)}=[^/]+/" for column in self._columns))
         shape = f"{re.escape(self._directory)}{self._partition.pattern}{re.escape(self._base)}"
-        first, _, rest = shape.partition(re.escape("{id}"))
-        self._shape = re.compile(first + _FILE_ID + rest.replace(re.escape("{id}"), "(?P=id)"))
+        self._shape = _with_ids(shape)
+        self._top_shape = _with_ids(re.escape(location.pattern.partition("/")[0]))
 
     def name_for(self, id: str, partition: str) -> str:
         """Return the name of a file. Raises ResultRejected if the id or the partition cannot be in it."""
@@ -81,38 +83,66 @@ class FolderLayout:
         return sorted(name for name in names if self.is_job_file(name) or format_of(split_compression(name)[0]))
 
     def list_job_files(self) -> Iterator[str]:
-        """Yield the files that have the shape of this sink's. Every job looks for them, so one listing must do."""
-        if self._directory or self._columns:
-            names = [file.name for file in self._location.matches(self.glob_for("*"))]
-        else:
-            names = self._top_names
-        return filter(self.is_job_file, names)
+        """Yield the files that have the shape of this sink's."""
+        return filter(self.is_job_file, (file.name for file in self._location.matches(self.glob_for("*"))))
+
+    def find_other_job(self, token: str) -> str | None:
+        """Return another job's file in a folder without partitions. Every job asks, so this stops at the first one."""
+        pattern = self._location.pattern
+        skipped_tokens = {token}
+        for name in _list_names(self._location, "", prefix=pattern.partition("{id}")[0]):
+            match = self._top_shape.fullmatch(name)
+            if match is None or (other_token := match["id"].partition("-")[0]) in skipped_tokens:
+                continue
+            file = pattern.replace("{id}", match["id"])
+            if file == name or self._location.exists(file):
+                return file
+            skipped_tokens.add(other_token)  # that job gives the files in its directories another name
+        return None
 
     def find_other_layout(self) -> str | None:
         """Return a file of a job that has partitioned the folder differently, if the first Hive folders show one."""
-        directory, names = "", self._top_names
+        directory = ""
         for _ in range(_MAX_LEVELS):
+            names = list(islice(_list_names(self._location, directory), _SAMPLE_NAMES))
             if _columns_in(directory) != self._columns and (name := next(filter(_ANY_FILE_ID.search, names), None)):
                 return directory + name
             folder = min((name for name in names if "=" in name and not name.startswith(".")), default=None)
             if folder is None:
                 return None
             directory += f"{folder}/"
-            names = _list_names(self._location, directory)
         return None
 
-    @cached_property
-    def _top_names(self) -> list[str]:
-        return _list_names(self._location, "")
+
+def _with_ids(shape: str) -> re.Pattern[str]:
+    """Compile an expression in which each escaped `{id}` stands for the same id."""
+    first, _, rest = shape.partition(re.escape("{id}"))
+    return re.compile(first + _FILE_ID + rest.replace(re.escape("{id}"), "(?P=id)"))
 
 
-def _list_names(location: Location, directory: str) -> list[str]:
+def _list_names(location: Location, directory: str, prefix: str = "") -> Iterable[str]:
+    """Return the names in a directory. Those that do not begin with `prefix` may be left out."""
+    if hasattr(type(location.fs), "call_s3"):
+        return _list_s3_lazily(location, directory + prefix)
     if not location.is_local:
         return location.names_in(directory.rstrip("/"))
     try:
         return os.listdir(location.root + directory)  # fsspec would ask for the details of each file
     except NotADirectoryError:
         return []
+
+
+def _list_s3_lazily(location: Location, prefix: str) -> Iterator[str]:
+    """fsspec would fetch every page first, which takes a request for each thousand objects."""
+    bucket, _, key = (location.root + prefix).partition("/")
+    request = {"Bucket": bucket, "Prefix": key, "Delimiter": "/", **location.fs.req_kw}
+    while True:
+        page = location.fs.call_s3("list_objects_v2", **request)
+        yield from (posixpath.basename(folder["Prefix"][:-1]) for folder in page.get("CommonPrefixes", []))
+        yield from (posixpath.basename(file["Key"]) for file in page.get("Contents", []))
+        if not page.get("IsTruncated"):
+            return
+        request["ContinuationToken"] = page["NextContinuationToken"]
 
 
 def _columns_in(directory: str) -> list[str]:

@@ -250,7 +250,7 @@ class RecordFolder:
         """Return a file of another job that has this sink's shape, in a partition that this job has written."""
         layout, token = self._layout, self._job.token
         if not self._columns:
-            return next((name for name in layout.list_job_files() if token not in name), None)
+            return layout.find_other_job(token)
         names = list(layout.list_job_files())
         written = {layout.partition_of(name) for name in names if token in name}
         return next((name for name in names if token not in name and layout.partition_of(name) in written), None)
