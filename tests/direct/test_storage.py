@@ -11,6 +11,7 @@ import time
 import tracemalloc
 from dataclasses import dataclass
 from random import Random
+from zipfile import ZipFile
 
 import pyarrow.parquet
 import pytest
@@ -171,6 +172,16 @@ def test_storage_error_of_all_workers_stops_the_job_with_its_cause(sim, store, t
     sim.serve(Weather, name="weather", instances=2, allow_files=[ROOT])
     with pytest.raises(ConnectorError, match=r"a\.csv in .* cannot be read: ConnectionLost: no connection to read"):
         run_job(sim)
+
+
+def test_storage_error_is_not_taken_for_a_damaged_zip_archive(sim, store):
+    with ZipFile(file := io.BytesIO(), "w") as archive:
+        archive.writestr("a.csv", as_csv(readings(Random(1))[:3]))
+    store.put("in/a.zip", file.getvalue())
+    failures = iter([True])
+    store.fails = lambda process, operation: operation == "read" and next(failures, False)
+    sim.serve(Weather, name="weather", allow_files=[ROOT])
+    assert run_job(sim).ledger.delivered == 3
 
 
 def test_function_gets_no_row_of_two_versions_of_an_object(sim, store):

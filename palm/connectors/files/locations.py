@@ -425,9 +425,14 @@ def _overlooks_damage(compression: str) -> bool:
 
 def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
     """Return a ZIP archive and the name of its only file."""
-    from zipfile import ZipFile  # slow to import
+    from zipfile import BadZipFile, ZipFile  # slow to import
 
-    archive = ZipFile(file)
+    try:
+        archive = ZipFile(file)
+    except BadZipFile as error:
+        if isinstance(error.__context__, OSError):  # zipfile takes a failed read for a damaged archive
+            raise error.__context__ from None
+        raise
     members = [
         member for member in archive.namelist() if not member.endswith("/") and not member.startswith("__MACOSX/")
     ]
