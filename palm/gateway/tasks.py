@@ -7,8 +7,8 @@
 header `Idempotency-Key` can replace `id`, and headers such as `Palm-Priority` work as for calls. The task's URL is in
 the body and in the `Location` header.
 
-`when` is `done`, `failed` or `ended`, and a similar word, such as `failure`, gets status 400. Without `after`, or with
-an unrelated value such as a date, it is ignored with a warning.
+`when` is `done`, `failed` or `ended`. A word like the last two, such as `failure`, gets status 400. Without `after`, or
+with any other value, it is ignored with a warning.
 
 If an id is repeated with another route, the status is 422. If `id` or `unique` returns a task with another payload or
 other `--forward-header` values, the response has a JSON `warning` and a `Palm-Warning` header. With only an `id`, a
@@ -35,7 +35,7 @@ from datetime import datetime
 from difflib import get_close_matches
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Mapping, get_args
+from typing import Any, Mapping
 from urllib.parse import quote
 
 from aiohttp import web
@@ -56,7 +56,7 @@ from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.messaging.json_results import as_json
 from palm.tasks import explanations, workers
 from palm.tasks.records import TaskInfo
-from palm.tasks.requests import When, check_id
+from palm.tasks.requests import check_id
 from palm.tasks.schedules import Schedules
 from palm.tasks.table import TaskTable
 
@@ -66,8 +66,8 @@ MAX_INLINE_BYTES = 64 * 1024
 MAX_LISTED = 1_000
 MAX_PREVIEW_BYTES = 10_000
 
-_OUTCOME_WORDS = (*get_args(When), "failure", "error", "cancelled", "success", "succeeded", "finished", "always")
-"""The values of `when`, and the words that a caller may write in their place."""
+_OUTCOME_WORDS = ("failed", "ended", "failure", "error", "cancelled", "finished", "always")
+"""The values of `when` other than the default, and the words that a caller may write in their place."""
 
 _CONDITIONS = ("expires", "key", "after", "overlap")
 """Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
@@ -411,7 +411,7 @@ def _has_condition(request: web.Request) -> bool:
     """Whether the request has the option `when`. Raises BadRequest if it seems to have it under a misspelt name.
 
     Earlier releases have ignored `when`, so it stays the caller's own parameter unless the request has `after`, and
-    the value resembles an outcome. A misspelt outcome counts, so that it is refused.
+    the value is an outcome. A misspelt `failed` or `ended` counts, so that it is refused.
     """
     if "after" not in request.query:
         return False
@@ -420,7 +420,7 @@ def _has_condition(request: web.Request) -> bool:
         if is_similar and value in ("failed", "ended"):
             raise BadRequest(f"unknown query parameter {name!r:.80}; did you mean when?")
     values = request.query.getall("when", [])
-    return any(get_close_matches(value.lower(), _OUTCOME_WORDS, cutoff=0.7) for value in values)
+    return "done" in values or any(get_close_matches(value.lower(), _OUTCOME_WORDS, cutoff=0.7) for value in values)
 
 
 def _seconds(request: web.Request, name: str) -> float | None:

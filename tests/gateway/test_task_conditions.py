@@ -34,6 +34,7 @@ def test_when_is_stored_or_refused_unless_it_is_the_callers_own_parameter(tmp_pa
             for mistake in mistakes:
                 assert http.post(f"/enqueue/shop.refund?after=ship&{mistake}").status_code == 400, mistake
 
-            for query in "when=today", "when=ended", "after=ship&when=today", "after=ship&when=":
+            harmless = [f"after=ship&when={value}" for value in ("today", "", "None", "success")]
+            for query in "when=today", "when=ended", *harmless:
                 answer = http.post(f"/enqueue/shop.refund?{query}")
                 assert answer.status_code == 202 and "ignored" in answer.json()["warning"], query
