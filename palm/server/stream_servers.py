@@ -74,8 +74,8 @@ class TimedServer(KeyedServer):
     key's 1,001st timer after the newest event of a finished source.
 
     **Failures.** A message counts as delivered once its event is stored. An event or timer that fails later, here or in
-    a later stage, is therefore reported without a message. Retries, also of late events, run on the newest state, at
-    the time of the watermark.
+    a later stage, is therefore reported as a separate failure, and its message stays delivered. Retries, also of late
+    events, run on the newest state, at the time of the watermark.
 
     A failed timer holds back the later events of its key. Each new one tries the timer again, or every few once a
     hundred are held, and so does a retry. The timer and the held events then run with their original times, so a later

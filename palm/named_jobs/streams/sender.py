@@ -192,7 +192,9 @@ class StreamSender:
         """
         count = (self._retry_size if is_retry else self._size).limit
         if retrying := self._job.open_messages.retrying:
-            others = (index for index, one in enumerate(self._waiting.sequences) if (one in retrying) != is_retry)
+            others = (
+                index for index, sequence in enumerate(self._waiting.sequences) if (sequence in retrying) != is_retry
+            )
             count = min(count, next(others, count))
         for stage in self._timed.values():
             if isinstance(stage, ClockStage) and stage.uses_stored_times and not is_retry:
@@ -334,7 +336,7 @@ class StreamSender:
         if starting := events_by_stage.get(index):
             is_resumed = index and starting.sequences[0] is not None
             events = (starting + events).in_source_order() if is_resumed else starting
-        postponed = [one.sequence for one in set_aside if one.is_postponed and one.sequence is not None]
+        postponed = [event.sequence for event in set_aside if event.is_postponed and event.sequence is not None]
         if postponed:  # no event may overtake a postponed one
             first = min(postponed)
             is_later = [sequence is not None and sequence >= first for sequence in events.sequences]

@@ -60,6 +60,7 @@ class TimedStage(WatermarkedStage):
         self._summary = self._agenda.summary
         self._pages = PageRunner(job, index, self._agenda, sends_singly=description.applies_singly or job.has_deadline)
         self._page_rows = 0
+        """How many rows of the agenda the last call of `release` asked for."""
         self._pages.convert_keyed_states(self._watermarks.combined, self._save_watermarks())
 
     @property
@@ -287,6 +288,7 @@ class ClockStage(TimedStage):
         for index, id in zip(indexes, events.ids_at(indexes), strict=True):
             sequence = events.sequences[index]
             if sequence is not None:
+                # NO_TIMER is later than any time, so a chunk that begins at this sequence number counts too.
                 chunks_so_far = bisect_right(self._chunks, (sequence, NO_TIMER))
                 if chunks_so_far:
                     time_us = max(time_us, self._chunks[chunks_so_far - 1].time_us)

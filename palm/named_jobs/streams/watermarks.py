@@ -67,7 +67,7 @@ class Watermarks:
         """Forget the watermarks of other files. If `name` is an earlier file, whose event is being retried, keep that
         of the current file.
         """
-        newest = max([name, *(one for one in self.by_partition if isinstance(one, str))])
+        newest = max([name, *(partition for partition in self.by_partition if isinstance(partition, str))])
         for partition in self.by_partition.keys() - {newest}:
             del self.by_partition[partition]
 
