@@ -19,6 +19,7 @@ from palm import Files
 from palm.connectors.files import chunks
 from palm.connectors.files.arrow_values import checksum_of, row_sizes
 from palm.connectors.files.parquet import ParquetRows
+from palm.connectors.files.parquet_chunks import ParquetChunks
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
 from tests.connectors.table_servers import every_type
@@ -86,13 +87,21 @@ def test_a_chunk_for_bytes_has_about_as_many_rows_as_fit_in_json(tmp_path: Path,
     assert 0.75 < len(ids) * len(msgspec.json.encode(table[:1].to_pylist())) / chunks.CHUNK_BYTES < 1.25
 
 
-def test_a_large_dictionary_is_neither_counted_nor_sent_whole(tmp_path: Path) -> None:
+def test_a_large_dictionary_is_not_counted_and_keeps_its_codes(tmp_path: Path) -> None:
     texts = pa.array([os.urandom(1500).hex() for _ in range(2000)]).dictionary_encode()
     pq.write_table(pa.table({"id": range(2000), "text": texts}), tmp_path / "a.parquet")
     payloads = read(Files(tmp_path / "a.parquet", chunk=100))[0]
-    assert len(payloads) == 20 and max(map(len, payloads)) < 400_000
+    assert len(payloads) == 20
     last = pq.ParquetFile(io.BytesIO(payloads[-1])).read()["text"]
     assert (last.type, last.to_pylist()) == (texts.type, texts[1900:].to_pylist())
+    assert last.chunk(0).indices.to_pylist() == list(range(1900, 2000))
+
+
+def test_a_table_chunk_has_only_the_values_that_it_uses_of_a_large_dictionary():
+    texts = pa.array([f"{number:0100}" for number in range(2000)]).dictionary_encode()
+    reader = ParquetChunks(iter([pa.record_batch({"text": texts[1000:]})]), as_json=False)
+    [column] = reader.take(100, chunks.CHUNK_BYTES)["text"].chunks
+    assert column.to_pylist() == column.dictionary.to_pylist() == texts[1000:1100].to_pylist()
 
 
 def position_of_release(path: Path) -> Any:

@@ -35,7 +35,9 @@ class ParquetChunks:
             start, ends = self._next_row, self._ends
             bytes_before = ends[start - 1] if start else 0
             stop = min(start + max_rows, len(ends), bisect_left(ends, bytes_before + max_bytes, start) + 1)
-            pieces.append(_without_unused_values(self._batch.slice(start, stop - start)))
+            piece = self._batch.slice(start, stop - start)
+            # Functions that take bytes may rely on a category having the same code in every chunk.
+            pieces.append(piece if self._as_json else _without_unused_values(piece))
             max_rows -= stop - start
             max_bytes -= ends[stop - 1] - bytes_before
             self._next_row = stop
