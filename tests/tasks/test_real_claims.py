@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import closing, suppress
@@ -84,8 +85,10 @@ class Site:
 def site(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (log := tmp_path / "log").touch()
     monkeypatch.setenv("WORKLOAD_LOG", str(log))
-    with cluster() as real, palm.Client(real.endpoint, journal=postgres_url) as client:
-        yield Site(real, client, postgres_url, log)
+    with tempfile.TemporaryDirectory() as folder:  # `tmp_path` is too long for a socket
+        monkeypatch.setenv("TMPDIR", folder)  # or `palm health` would also check the instances of concurrent tests
+        with cluster() as real, palm.Client(real.endpoint, journal=postgres_url) as client:
+            yield Site(real, client, postgres_url, log)
 
 
 @pytest.mark.long
