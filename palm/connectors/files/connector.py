@@ -119,10 +119,11 @@ class Files(FileConnector):
     results. A job that filters out all of its rows empties a folder without partitions, with a warning.
 
     PALM deletes only the files that other jobs had written, with the same path and `partition_by`, when this job first
-    started. It warns about other data files. A later run or a retry adds files, and two jobs that replace a folder at
-    once may leave both outputs. If Parquet partitions stay, the new files are cast to their schema, and the job stops
-    if that would change a value. PALM refuses `replace=True` if it would delete an input, for a file for each result,
-    and for a Kafka source unless it has `follow=False`.
+    started. It warns about other data files. A later run or a retry adds files, and replaces the partitions that the
+    job has not written before. Two jobs that replace a folder at once may leave both outputs. If Parquet partitions
+    stay, the new files are cast to their schema, and the job stops if that would change a value. PALM refuses
+    `replace=True` if it would delete an input, for a file for each result, and for a Kafka source unless it has
+    `follow=False`.
 
     **Partitions.** The folders go directly above the file's name, and the files lack their columns. The values are
     text, integers, booleans or dates, escaped as in Hive. A result fails alone if it lacks such a value, has no other
@@ -136,7 +137,8 @@ class Files(FileConnector):
     as `a.parquet:1-256`, which names its rows or lines. Columns of Parquet keep their types. Those of CSV are text,
     apart from `types`, and those of JSON Lines follow from each chunk's values, where mixed values become text. In a
     data frame, an integer column with nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is
-    dropped.
+    dropped. A dictionary of over 64 KiB is cut to the values that a chunk uses, so a category's code can differ between
+    chunks.
 
     A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
     the column `value`. Other sinks get their bytes. The first table settles a column's type in Parquet, unless it is
