@@ -546,6 +546,7 @@ def test_graceful_stops_fail_and_repeat_nothing(fault: str, seed: int) -> None:
         pytest.param(1146646802, "restart", "other", id="a function needs a retry while its sender drains"),
         pytest.param(800025, "restart", "arrival", id="a job has moved from the sink that has its results"),
         pytest.param(950122, "drain", "parallel", id="parts are rejected after a stage has raised their attempt"),
+        pytest.param(4194304, "drain", "order", id="a message is resent just as its sink exits"),
         pytest.param(6556, "none", "parallel", id="a retry waits for a worker that another job has blocked"),
         pytest.param(322, "none", "order", id="a cancelled message waits in an ordered sink"),
         pytest.param(44, "poison", "source", id="a suspect waits behind poison at a source"),
