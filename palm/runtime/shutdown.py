@@ -61,6 +61,7 @@ class Shutdown:
         warn: Callable[[str], None],
         is_running: Callable[[], bool],
         run_on_stop: Callable[[], Awaitable[None]],
+        reject_late_retries: Callable[[int], None],
     ) -> None:
         """Prepare for a shutdown. `is_running` returns whether a function is running on this instance."""
         self.is_node_drained = False
@@ -76,6 +77,7 @@ class Shutdown:
         self._warn = warn
         self._is_running = is_running
         self._run_on_stop = run_on_stop
+        self._reject_late_retries = reject_late_retries
         self._has_run_on_stop = False
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
@@ -111,6 +113,8 @@ class Shutdown:
         while (is_extended := not self._is_idle and extend()) or host.now() < until:
             if is_extended:
                 until = host.now() + int(timeout_s * 1e9)
+            else:
+                self._reject_late_retries(until)
             if self.is_drained and record is not None:
                 record.publish_drained()
             if not self._store.is_being_copied:

@@ -121,6 +121,28 @@ def test_retry_waits_for_its_delay_after_the_first_stage_has_exited() -> None:
         assert waited_s >= 12 and RUNS["check", 12] == 1
 
 
+@pytest.mark.parametrize("drain_after_s", [0.0, 3.0])
+@pytest.mark.parametrize(("delay_s", "first_stage_runs"), [(12.0, 1), (60.0, 2)])
+def test_retry_is_resent_only_if_its_delay_outlasts_the_drain(
+    delay_s: float, first_stage_runs: int, drain_after_s: float
+) -> None:
+    with Simulation(seed=1) as sim:
+        client = start(sim, Plain, first=1, second=2)
+        sim.drain("second[1]")
+        sim.run(1)
+        results = client.submit(client.job([delay_s], ["first.check", "second.throttled"], returns=float))
+        sim.run(0.2)
+        sim.drain("first[0]")
+        sim.run(0.7)
+        sim.restart("first[0]")
+        sim.restart("second[1]")
+        sim.run(drain_after_s)
+        sim.drain("second[0]")
+        sim.run(15)
+        assert len(STOPPED_AT) == 3 and RUNS["check", delay_s] == first_stage_runs
+        assert len(list(results)) == 1
+
+
 def test_leader_hands_over_at_once_and_collects_the_results_of_its_workers() -> None:
     with Simulation(seed=1) as sim:
         client = start(sim, Parallel, pool=4)
