@@ -53,7 +53,7 @@ SCHEMA = [
     f"CREATE TABLE log (name TEXT, {COLUMNS}, palm_id TEXT UNIQUE)",
     "CREATE TABLE refused (part TEXT)",
 ]
-REFUSE = "CREATE TRIGGER no_{0} BEFORE INSERT ON {0} WHEN NEW.part IN refused BEGIN SELECT RAISE(ABORT, 'no'); END"
+REFUSE = "CREATE TRIGGER no_{0} BEFORE {0} ON latest WHEN NEW.part IN refused BEGIN SELECT RAISE(ABORT, 'no'); END"
 
 
 class Writer(RegisteredServer):
@@ -116,7 +116,8 @@ class Example:
                 for statement in SCHEMA:
                     execute(statement)
         with self.connect("other") as execute:
-            execute(REFUSE.format("latest"))
+            execute(REFUSE.format("INSERT"))
+            execute(REFUSE.format("UPDATE"))
             for part in refused:
                 execute("INSERT INTO refused VALUES (?)", [part])
         return refused if "other table" in self.job.sinks and not self.job.is_windowed else set()
