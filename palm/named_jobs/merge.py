@@ -45,6 +45,16 @@ class Merge(Connector):
     How the sources interleave is unspecified: a `KeyedServer` sees it, but a `TimedServer` with `time` does not. The
     job prefers to read the source that holds back the watermark, so that few events wait, and `palm why` names it.
 
+    Args:
+        **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in
+            the order of these arguments.
+
+    Raises:
+        BadRequest: There is no source, or one is a `Merge` or is given twice.
+
+    Example:
+        client.run("paid", Merge(ride=Kafka("kafka:9092", "rides"), fare=Files("fares.csv")), "rides.join")
+
     A source class is *idle* while its `read` returns nothing. A generator between two items is only *waiting*, and so
     is a class that usually answers promptly, once a `read` takes two seconds. A stage waits for such a source, and
     warns after 5 seconds. Records that the source gives after the stage has stopped waiting may be late.
@@ -57,16 +67,6 @@ class Merge(Connector):
 
     Every source counts as live, except for sequences, `Files`, `Query` and `Kafka` with `follow=False`. Records that
     a filter drops do not restart the wait for a generator.
-
-    Args:
-        **sources: Anything that `Client.run` takes as a source. A `TimedServer` gets events that have the same time in
-            the order of these arguments.
-
-    Raises:
-        BadRequest: There is no source, or one is a `Merge` or is given twice.
-
-    Example:
-        client.run("paid", Merge(ride=Kafka("kafka:9092", "rides"), fare=Files("fares.csv")), "rides.join")
     """
 
     def __init__(self, /, **sources: Any) -> None:
