@@ -250,7 +250,7 @@ def test_older_client_calls_a_map_reduce(released: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES[:6])  # 0.7.0 was the first with `finish`
 def test_older_client_gets_no_unfinished_pairs(released: str, tmp_path: Path) -> None:
     server = """if True:
         import palm
