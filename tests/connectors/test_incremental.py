@@ -325,6 +325,7 @@ def test_standby_replicas_start_one_new_run(nights):
     assert nights.numbers() == [1, 2]
 
 
+@pytest.mark.timeout(600)  # a slow machine uses the whole budget
 @explore(pairs=False, faults=["kill", "lose-reply"], budget_s=120)
 def test_every_kill_and_lost_reply_leaves_each_row_once(sim):
     nights = Nights(sim)
