@@ -169,7 +169,7 @@ class Presentation:
     def _as_json(self, finding: Finding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
         groups = finding.workload.before, finding.workload.calls
-        before, calls = ([{"function": one.function, "payload": one.payload} for one in group] for group in groups)
+        before, calls = ([{"function": call.function, "payload": call.payload} for call in group] for group in groups)
         sources = {step.source for execution in involved for step in execution.effects if step.source}
         if race := finding.explanation.race:
             sources.update(race.lines_apart() or ())

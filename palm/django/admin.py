@@ -169,11 +169,11 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no type
             "result": stored.results and _json(_parse(stored.results[0])),
             "traceback": info.error and _text(task_error(info.error).traceback),
             "tries": [
-                _times(None, one.started_at, one.at)
-                | {"worker": worker_names.get(one.instance, one.instance)}
-                | {"error": one.error and _summary(one.error)}
-                | {"traceback": one.error and _text(task_error(one.error).traceback)}
-                for one in info.tries
+                _times(None, task_try.started_at, task_try.at)
+                | {"worker": worker_names.get(task_try.instance, task_try.instance)}
+                | {"error": task_try.error and _summary(task_try.error)}
+                | {"traceback": task_try.error and _text(task_error(task_try.error).traceback)}
+                for task_try in info.tries
             ],
         }
         return TemplateResponse(request, "admin/palm/task/task.html", context)

@@ -74,7 +74,7 @@ class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is c
 
 def _check_after(after: After) -> tuple[str, ...]:
     parents: Iterable[Any] = after if isinstance(after, Iterable) and not isinstance(after, str) else [after]
-    return tuple(check_id(getattr(one, "id", one), "task in after=") for one in parents)
+    return tuple(check_id(getattr(parent, "id", parent), "task in after=") for parent in parents)
 
 
 def as_seconds(value: Any) -> Any:

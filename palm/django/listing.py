@@ -75,7 +75,10 @@ def read_page(table: TaskTable, name: str = "", state: str = "", before: int = N
     with table.journal.transaction(read_only=True) as tx:
         TaskTransaction(tx, table.journal.dialect, table.namespace).prefer_indexes()
         servers = _distinct(tx, "server", "namespace = ?", [table.namespace])
-        names = {one: _distinct(tx, "name", "namespace = ? AND server = ?", [table.namespace, one]) for one in servers}
+        names = {
+            server: _distinct(tx, "name", "namespace = ? AND server = ?", [table.namespace, server])
+            for server in servers
+        }
         servers = [server for server in servers if name in ("", *names[server])]
         numbers = set[int]()
         if not search:

@@ -97,9 +97,11 @@ def new_result(id: str, call: Call, enqueued_at: float) -> Any:
 def stored_result(stored: StoredTask, call: Call) -> Any:
     """Return the `TaskResult` for the state of a task in the journal."""
     info = stored.info
-    tries = [one for one in info.tries if not is_not_deployed(one)]
+    tries = [task_try for task_try in info.tries if not is_not_deployed(task_try)]
     # The history has only an excerpt of the final error.
-    errors = [one.error for one in tries if one.at != info.finished_at] + [info.error] * (info.state == "failed")
+    errors = [task_try.error for task_try in tries if task_try.at != info.finished_at]
+    if info.state == "failed":
+        errors.append(info.error)
     current = [stored.dispatcher] * (info.state == "running")
     # The history has no entry for a try that a worker's shutdown has interrupted.
     interrupted = [""] * (info.attempts - len(info.tries) - len(current))
@@ -111,14 +113,14 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
         last_attempted_at=to_datetime(info.started_at),
         finished_at=to_datetime(info.finished_at),
         errors=[task_error(error) for error in errors if error],
-        worker_ids=interrupted + [one.instance for one in tries] + current,
+        worker_ids=interrupted + [task_try.instance for task_try in tries] + current,
         _return_value=json.loads(stored.results[0]) if stored.results else None,
     )
     return result
 
 
-def is_not_deployed(one: TaskTry) -> bool:
-    return isinstance(one.error, HandlerFailed) and one.error.kind == NOT_DEPLOYED
+def is_not_deployed(task_try: TaskTry) -> bool:
+    return isinstance(task_try.error, HandlerFailed) and task_try.error.kind == NOT_DEPLOYED
 
 
 def update(result: Any, **attributes: object) -> None:

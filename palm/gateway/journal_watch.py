@@ -58,7 +58,9 @@ class JournalView(NamedTuple):
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         return {
             "task_counts": [backlog._asdict() for backlog in self.backlogs],
-            "task_names": [{"name": name, "server": one.server, **one.counts} for name, one in self.by_name],
+            "task_names": [
+                {"name": name, "server": backlog.server, **backlog.counts} for name, backlog in self.by_name
+            ],
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
             "task_errors": [
@@ -67,7 +69,9 @@ class JournalView(NamedTuple):
             ],
             "task_error_count": len(self.error_groups),
             "paused_tasks": self.paused,
-            "schedules": [asdict(one) | {"missing_function": missing.get(one.name)} for one in self.schedules],
+            "schedules": [
+                asdict(schedule) | {"missing_function": missing.get(schedule.name)} for schedule in self.schedules
+            ],
             "named_jobs": [_job(job, self.job_statuses.get(job.name, JobStatus())) for job in jobs[:MAX_JOBS]],
             "named_job_count": len(jobs),
             "running_named_job_count": sum(job.state == "running" for job in jobs),
@@ -101,7 +105,7 @@ class JournalWatch:
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
                 backlogs, failed = counts.backlogs(table), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
-                failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
+                failures = [backlog.failed for backlog in backlogs], [(task.id, task.finished_at) for task in failed]
                 groups = self._view.error_groups if failures == self._failures else counts.error_groups(table)
                 named_jobs = NamedJobs(journal, table.namespace)
                 jobs = named_jobs.list()

@@ -143,5 +143,6 @@ def _columns(stages: list[Stage], edges: list[tuple[Stage, Stage]]) -> dict[Stag
             if all(predecessor in columns for predecessor in predecessors)
         ]
         for stage in ready or [next(iter(senders))]:
-            columns[stage] = 1 + max((columns[one] for one in senders.pop(stage) if one in columns), default=-1)
+            sender_columns = [columns[sender] for sender in senders.pop(stage) if sender in columns]
+            columns[stage] = 1 + max(sender_columns, default=-1)
     return columns

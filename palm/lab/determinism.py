@@ -119,10 +119,10 @@ class DeterminismChecker:
             difference = _explain_difference(first, records, details)
         elif "failed" in replies[0]:
             raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
-        one, other = (str(reply.get("trace_hash", "")) for reply in replies)
+        first_hash, second_hash = (str(reply.get("trace_hash", "")) for reply in replies)
         return DeterminismResult(
             seed=seed,
-            trace_hashes=(one, other),
+            trace_hashes=(first_hash, second_hash),
             events=int(replies[0].get("events", 0)),
             difference=difference,
         )
@@ -176,7 +176,7 @@ class DeterminismChecker:
 
 def _first_difference(first: Sequence[str], second: Sequence[str]) -> int | None:
     """Return the index of the first differing line, or None if the traces are identical."""
-    return next((index for index, (one, other) in enumerate(zip_longest(first, second)) if one != other), None)
+    return next((index for index, (line, other) in enumerate(zip_longest(first, second)) if line != other), None)
 
 
 def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:

@@ -93,7 +93,7 @@ def accepted_options(method: Callable[..., Any], **options: Any) -> dict[str, An
 def _parameter_names(function: Callable[..., Any]) -> Container[str] | None:
     """Return None if the function accepts any keyword."""
     parameters = signature(function).parameters
-    return None if any(one.kind is one.VAR_KEYWORD for one in parameters.values()) else parameters
+    return None if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()) else parameters
 
 
 def check_seconds(name: str, value: float | None) -> float | None:

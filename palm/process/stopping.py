@@ -19,7 +19,9 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 def user_signals() -> list[signal.Signals]:
     """Return the signals that PALM leaves to a server's own handlers, except those that this process ignores."""
     numbers = signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH, signal.SIGHUP
-    return [one for one in numbers if one not in stop_signals() and signal.getsignal(one) is not signal.SIG_IGN]
+    return [
+        number for number in numbers if number not in stop_signals() and signal.getsignal(number) is not signal.SIG_IGN
+    ]
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:

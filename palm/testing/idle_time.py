@@ -108,7 +108,7 @@ class IdleTime:
         """Return whether anything is waiting on the protocol's clocks, such as a message or a rate limit."""
         cluster = self._cluster
         jobs = (job for engine in cluster.engines.values() for job in engine.node.jobs.values())
-        servers = [one.serving for one in cluster.all_instances if one.serving and one.is_up]
+        servers = [instance.serving for instance in cluster.all_instances if instance.serving and instance.is_up]
         return (
             bool(self._timeline.running)
             or cluster.world.registry.members.leader is None

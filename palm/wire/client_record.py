@@ -153,7 +153,9 @@ def decode_client(value: bytes) -> ClientRecord | None:
             backlog={_clean_text(server): _checked_count(count) for server, count in backlog},
             routes={_clean_text(route): _route_counts(counts) for route, counts in routes},
             waiting=_checked_count(fields.get("waiting", 0)),
-            calls=tuple((_clean_text(one), _clean_text(other)) for one, other in fields.get("calls", ())[:MAX_ROUTES]),
+            calls=tuple(
+                (_clean_text(caller), _clean_text(callee)) for caller, callee in fields.get("calls", ())[:MAX_ROUTES]
+            ),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None

@@ -51,7 +51,7 @@ def encode_paths_field(number: int, parts: Sequence[int]) -> bytes:
     if type(parts) is BranchRange and parts:
         return encode_paths_field(number, [parts[0]]) * len(parts)
     if type(parts) is PartRanges:
-        return b"".join([_encode_range(number, one.group, one.positions) for one in parts.ranges])
+        return b"".join([_encode_range(number, part_range.group, part_range.positions) for part_range in parts.ranges])
     pieces = []
     for group, siblings in groupby(parts, group_of_part):
         prefix = _encode_prefix(number, group)
@@ -68,7 +68,9 @@ def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> Sequence[i
         return items_at(as_range(sequences), path_of(decode_paths(sequences[:1], paths[:1])[0]))
     ranges = guess_ranges(sequences, paths)
     if ranges is not None and sequences_of(ranges) == sequences:
-        prefixes = ((_encode_head(one.group), _encode_tails(one.positions)) for one in ranges.ranges)
+        prefixes = (
+            (_encode_head(part_range.group), _encode_tails(part_range.positions)) for part_range in ranges.ranges
+        )
         if b"".join(head + head.join(tails) for head, tails in prefixes) == b"".join(paths):
             return ranges
     try:

@@ -227,7 +227,9 @@ class JoinInOrder:
                 # Another attempt at a message that was already released need not wait.
                 released += filter(None, compress(rows, map(self._next.__gt__, sequences)))
                 is_early = list(map(self._next.__le__, sequences))
-                sequences, positions, rows = (list(compress(one, is_early)) for one in (sequences, positions, rows))
+                sequences = list(compress(sequences, is_early))
+                positions = list(compress(positions, is_early))
+                rows = list(compress(rows, is_early))
             complete: dict[int, tuple[_Held | None, ...]]
             if group is None:
                 complete = dict(zip(sequences, zip(rows, strict=True), strict=True))

@@ -51,7 +51,7 @@ class PartCollector(Generic[Value]):
         if not splits:
             del self._splits[group]
         if list in set(map(type, chain.from_iterable(rows))):
-            rows = [tuple(chain.from_iterable(one if type(one) is list else [one] for one in row)) for row in rows]
+            rows = [tuple(chain.from_iterable(cell if type(cell) is list else [cell] for cell in row)) for row in rows]
         if len(group.parent) == depth:
             return complete, rows
         stage, fork, position, parts = group.parent[-1]

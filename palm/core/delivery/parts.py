@@ -139,7 +139,10 @@ class PartRanges(Sequence[int]):
 
     def _as_list(self) -> list[int]:
         if not self._parts:
-            lists = (make_parts(repeat(one.sequence), repeat(one.group), one.positions) for one in self.ranges)
+            lists = (
+                make_parts(repeat(part_range.sequence), repeat(part_range.group), part_range.positions)
+                for part_range in self.ranges
+            )
             self._parts = list(chain.from_iterable(lists))
         return self._parts
 
@@ -201,7 +204,8 @@ def sequences_of(items: Sequence[int]) -> Sequence[int]:
     if type(items) is BranchRange:
         return items.sequences
     if type(items) is PartRanges:
-        return list(chain.from_iterable(repeat(one.sequence, len(one.positions)) for one in items.ranges))
+        runs = (repeat(part_range.sequence, len(part_range.positions)) for part_range in items.ranges)
+        return list(chain.from_iterable(runs))
     return list(map(sequence_of_part, items)) if items and isinstance(items[0], Part) else items
 
 
@@ -267,7 +271,7 @@ def positions_of(siblings: Sequence[int]) -> Iterable[int]:
     if type(siblings) is BranchRange:
         return repeat(siblings.path[-1].position, len(siblings))
     if type(siblings) is PartRanges:
-        return chain.from_iterable(one.positions for one in siblings.ranges)
+        return chain.from_iterable(part_range.positions for part_range in siblings.ranges)
     return map(position_of_part, siblings)
 
 
@@ -291,7 +295,7 @@ def group_runs(
     runs: Iterable[tuple[PartGroup | None, int]]
     if type(items) is PartRanges:
         same_group = groupby(items.ranges, group_of_part)
-        runs = ((group, sum(len(one.positions) for one in ranges)) for group, ranges in same_group)
+        runs = ((group, sum(len(part_range.positions) for part_range in ranges)) for group, ranges in same_group)
     elif items and (type(items) is BranchRange or not isinstance(items[0], Part)):
         runs = [(getattr(items[0], "group", None), len(items))]
     else:

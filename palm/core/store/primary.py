@@ -400,7 +400,9 @@ class Primary:
         record, epoch = self.record, self.replica.store.epoch
         members: dict[str, StoreMember] = {}
         if record is not None and record.epoch == epoch:  # the replicas of another epoch hold a different store
-            members = {one.copy: one for one in record.members if not self._is_lost(one, siblings, listed, now)}
+            members = {
+                member.copy: member for member in record.members if not self._is_lost(member, siblings, listed, now)
+            }
         members.setdefault(self._own_member.copy, self._own_member)
         acknowledged = max(self._committed, self._recovery.target.version)  # in this term, or in an earlier one
         for peer, backup in self.backups.by_peer.items():

@@ -91,7 +91,7 @@ class Causes:
         return next((cause for cause in causes if cause.text), Cause())
 
     def _stall_at(self, stage: Stage, callers: tuple[str, ...]) -> Cause:
-        broken = [one for one in self._instances[stage.server] if not one.can_run(stage.function)]
+        broken = [instance for instance in self._instances[stage.server] if not instance.can_run(stage.function)]
         if len(broken) == len(self._instances[stage.server]):
             return _describe_broken(broken[0])
         nested = self._nested.get(stage.server)

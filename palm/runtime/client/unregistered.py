@@ -28,7 +28,9 @@ async def unregistered_instances(engine: ClientEngine) -> list[InstanceStatus]:
     do not answer. Raises RegistryError.
     """
     latest = {instance.display_address: instance for instance in await _departed_instances(engine)}
-    instances = [one for one in latest.values() if without_key(one.address)[1] or not engine.is_in_secure_cluster]
+    instances = [
+        instance for instance in latest.values() if without_key(instance.address)[1] or not engine.is_in_secure_cluster
+    ]
     if not instances:
         return []
     for instance in instances:

@@ -77,7 +77,10 @@ class FunctionStats:
             count -= statuses.count(Status.CANCELLED) + retried
             self.total_latency_ns += latency_ns * retried
             # A cancelled at-most-once message has the status UNKNOWN_FATE too, but no `Failure`.
-            if errors := [one for one in failures if isinstance(one, Failure) and one.kind not in (STOPPED, SNOOZED)]:
+            errors = [
+                error for error in failures if isinstance(error, Failure) and error.kind not in (STOPPED, SNOOZED)
+            ]
+            if errors:
                 self.failed += sum(error.retry is None for error in errors)
                 self._error = errors[0], now
         if count:

@@ -115,7 +115,9 @@ def known_in(value: Any, default_name: str = "", *, result_index: int | None = N
 
 def bound(call: Call, known: Sequence[Known], is_valid: Callable[[Call], bool], kept: Container[Path] = ()) -> Call:
     """Replace each argument outside `kept` with a known value of the same type and a similar name, if there is one."""
-    for path, leaf in (one for one in leaves(call.payload) if one[0] not in kept):
+    for path, leaf in leaves(call.payload):
+        if path in kept:
+            continue
         changed = [call.replaced(path, match.written) for match in _matches(path, leaf, known)[:MAX_VARIED]]
         call = next(filter(is_valid, changed), call)
     return call
@@ -199,4 +201,4 @@ def _similarity(parameter: str, name: str) -> float:
         return 2
     label = name if column.lower() in _GENERIC_WORDS else column  # only a key column stands for its table
     words = (set(re.findall("[a-z]+", text.lower())) - _GENERIC_WORDS for text in (parameter, label))
-    return max((SequenceMatcher(None, one, other).ratio() for one, other in product(*words)), default=0)
+    return max((SequenceMatcher(None, word, other).ratio() for word, other in product(*words)), default=0)

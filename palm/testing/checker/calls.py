@@ -102,7 +102,9 @@ def _parts_of_pickle(data: bytes) -> list[Any]:
         return []
     stream = io.BytesIO(data[header.end() :])
     try:
-        operations = [one for one in pickletools.genops(stream) if one[0].name not in ("FRAME", "MEMOIZE")]
+        operations = [
+            operation for operation in pickletools.genops(stream) if operation[0].name not in ("FRAME", "MEMOIZE")
+        ]
     except ValueError:
         return []
     values = [operation.name if value is None else value for operation, value, _ in operations]

@@ -282,7 +282,7 @@ class Checker:
                 # The state is read when everything has ended, so no fault may overlap with that.
                 if found.plan.points and not any(point.overlaps for point in found.plan.points):
                     waiting.append((not _is_required(item, found, run), found))
-            waiting = sorted(one for one in waiting if skips_nothing or not repeats.has(one[1].plan))
+            waiting = sorted(entry for entry in waiting if skips_nothing or not repeats.has(entry[1].plan))
             if not waiting:
                 break
             yield sum(not is_optional for is_optional, _ in waiting)
@@ -314,7 +314,8 @@ class Checker:
         if verdict.is_error:
             errors = self._found.errors
             self._failed.append(finding := Finding(verdict, workload, plan, explanation, verdict.id))
-            if all((one.verdict.kind, one.workload.functions) != (verdict.kind, workload.functions) for one in errors):
+            reported = [(error.verdict.kind, error.workload.functions) for error in errors]
+            if (verdict.kind, workload.functions) not in reported:
                 errors.append(finding)
         elif len(workload.calls) == 1 or not has_fault(plan):  # others add no new repetition
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
@@ -328,7 +329,7 @@ def _is_required(item: Ranked, candidate: Candidate, baseline: Run) -> bool:
     """Whether a run is the first with its kind of fault at an operation of the user's code."""
     point = candidate.plan.points[0]
     steps = (step for step in baseline.timeline.steps if (step.kind, step.number) == (point.kind, point.number))
-    is_users = any(one.source or (one.stack and not one.is_in_background) for one in steps)
+    is_users = any(step.source or (step.stack and not step.is_in_background) for step in steps)
     is_first = candidate.priority < (REQUIRED_FAULT_PRIORITY if item.has_faults else 1)
     return is_first and (is_users or point.kind in (START, RETURN))
 
@@ -339,12 +340,13 @@ def _with_race_windows(run: Run, workload: Workload) -> Run:
     Starting one of two equal calls late matters only if it can then arrive between two writes of the other.
     """
     are_equal = len(set(workload.calls)) == 1
-    executions = [one.step.execution for one in run.opportunities if one.step.kind == START]
+    executions = [opportunity.step.execution for opportunity in run.opportunities if opportunity.step.kind == START]
 
     def is_window(step: Step, phase: Phase) -> bool:
         if step.execution is not None and step.kind == START:
-            writes = [one for one in step.execution.effects if one.writes and is_about_data(one)]
+            writes = [effect for effect in step.execution.effects if effect.writes and is_about_data(effect)]
             return is_task(step.execution) or not are_equal or (step.execution is executions[0] and len(writes) > 1)
         return step.execution is None or is_midway(step, phase)
 
-    return replace(run, opportunities=[one for one in run.opportunities if is_window(one.step, one.phase)])
+    windows = [opportunity for opportunity in run.opportunities if is_window(opportunity.step, opportunity.phase)]
+    return replace(run, opportunities=windows)

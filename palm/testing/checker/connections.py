@@ -22,7 +22,9 @@ class SetupConnections:
         self._closers: list[Any] = [close_django_connections]
         for module, name, method in _CLOSERS:
             if kind := getattr(sys.modules.get(module), name, None):
-                self._closers += [getattr(one, method) for one in instances_of(kind) if not _is_in_memory(one)]
+                self._closers += [
+                    getattr(connection, method) for connection in instances_of(kind) if not _is_in_memory(connection)
+                ]
 
     def close(self) -> None:
         for close in self._closers:

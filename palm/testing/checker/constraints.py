@@ -113,9 +113,11 @@ def _alternatives(schema: Schema, definitions: Schema, value: Any, depth: int) -
     yield from (True, False) if schema.get("type") == "boolean" else schema.get("enum", ())
     if depth and isinstance(value, dict) and REFERENCE not in value:
         for name, field in schema.get("properties", {}).items():
-            yield from ({**value, name: one} for one in _alternatives(field, definitions, value.get(name), depth - 1))
+            for alternative in _alternatives(field, definitions, value.get(name), depth - 1):
+                yield {**value, name: alternative}
     if depth and isinstance(value, list) and value and schema.get("items"):
-        yield from ([one, *value[1:]] for one in _alternatives(schema["items"], definitions, value[0], depth - 1))
+        for alternative in _alternatives(schema["items"], definitions, value[0], depth - 1):
+            yield [alternative, *value[1:]]
 
 
 def find_simplest(strategy: Any, is_wanted: Callable[[Any], bool]) -> Any:
@@ -159,10 +161,10 @@ def _number(schema: Schema) -> float:
     """Return the allowed multiple that is nearest to 1, or else the middle of a narrow range."""
     bounds, step = {name: schema[name] for name in _BOUNDS if name in schema}, schema.get("multipleOf", 1)
     near = [step * (start // step + distance) for start in (step, *bounds.values()) for distance in (0, 1, -1)]
-    allowed = [one for one in near if all(_BOUNDS[name](one, bound) for name, bound in bounds.items())]
+    allowed = [number for number in near if all(_BOUNDS[name](number, bound) for name, bound in bounds.items())]
     if not allowed:
         return fmean(bounds.values())
-    value = min(allowed, key=lambda one: abs(one - step))
+    value = min(allowed, key=lambda number: abs(number - step))
     return int(value) if schema["type"] == "integer" else float(value)
 
 

@@ -75,7 +75,7 @@ def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
     task_types = tuple(sys.modules[base].Task for base in task_modules if base in sys.modules)
     tasks = {key: value for key, value in values.items() if issubclass(type(value), task_types)}
     classes = [value for value in values.values() if type(value) is type and value.__module__ == name]
-    if not tasks or any(base.__name__ == "RegisteredServer" for one in classes for base in one.__mro__):
+    if not tasks or any(base.__name__ == "RegisteredServer" for cls in classes for base in cls.__mro__):
         return None
     methods = {key: _as_method(task) for key, task in tasks.items()}
     server = type("Tasks", (import_module("palm.django").Server,), {"__module__": name, **methods})
@@ -85,7 +85,9 @@ def task_server(name: str) -> tuple[type, str, tuple[str, ...]] | None:
 def _as_method(task: Any) -> Callable[..., Any]:
     """Return an `rpc` method that runs a task with its own retries, as a worker does."""
     parameters = list(inspect.signature(task.func).parameters.values())[bool(task.takes_context) :]
-    named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    named = [
+        parameter for parameter in parameters if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
     api, results = import_module("palm.django.tasks_api"), import_module("palm.django.results")
 
     def run(self: Any, /, **arguments: Any) -> Any:
@@ -100,9 +102,10 @@ def _as_method(task: Any) -> Callable[..., Any]:
     with suppress(NameError):  # a hint that only type checkers can resolve
         hints = get_type_hints(task.func, include_extras=True)
     run.__name__ = task.func.__name__
-    run.__annotations__ = {one.name: hints.get(one.name, Any) for one in named}
+    run.__annotations__ = {parameter.name: hints.get(parameter.name, Any) for parameter in named}
     this = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
-    vars(run)["__signature__"] = inspect.Signature([this, *(one.replace(kind=one.KEYWORD_ONLY) for one in named)])
+    keywords = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in named]
+    vars(run)["__signature__"] = inspect.Signature([this, *keywords])
     as_seconds = import_module("palm.django.declarations").as_seconds
     options = {name: as_seconds(getattr(task, name)) for name in _RUN_OPTIONS if hasattr(task, name)}
     return rpc(**options)(run)
@@ -171,7 +174,8 @@ def with_database_and_workers(setup: Setup | None, guard: Guard, *, is_server: b
     @wraps(setup or prepare)
     def prepare_with_workers(sim: Simulation) -> None:
         prepare(sim, migrates=migrates)
-        if any(one.journal_url or (is_server and one.options.get("SCHEDULES")) for one in _backends().values()):
+        backends = _backends().values()
+        if any(backend.journal_url or (is_server and backend.options.get("SCHEDULES")) for backend in backends):
             start_workers(sim)
 
     return prepare_with_workers

@@ -127,7 +127,8 @@ def _redirect_libpq(guard: Guard, pq: Any) -> None:
 
     real = pq.PGconn
     methods: dict[str, Callable[..., Any]] = {"connect": refused, "ping": refused, "connect_start": connect_start}
-    set_permanently(pq, "PGconn", type("PGconn", (real,), {name: staticmethod(one) for name, one in methods.items()}))
+    namespace = {name: staticmethod(method) for name, method in methods.items()}
+    set_permanently(pq, "PGconn", type("PGconn", (real,), namespace))
 
 
 def _redirect_psycopg2(guard: Guard, psycopg2: Any) -> None:

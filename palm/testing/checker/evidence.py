@@ -57,12 +57,12 @@ class Evidence:
 
         A library has many optional features, so its writes count only if no call has changed any data.
         """
-        return [one for one in self._unreached() if is_user_file(one.line.file) or not self.has_written]
+        return [write for write in self._unreached() if is_user_file(write.line.file) or not self.has_written]
 
     @property
     def notes(self) -> list[SourceLine]:
         """The branches of the user's code and the writes of libraries that have not run."""
-        return list(dict.fromkeys([*uncovered_branches(self.executed), *(one.line for one in self._unreached())]))
+        return list(dict.fromkeys([*uncovered_branches(self.executed), *(write.line for write in self._unreached())]))
 
 
 def is_about_data(step: Step) -> bool:

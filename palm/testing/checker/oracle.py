@@ -116,7 +116,7 @@ class Oracle:
     def _settle(self, trial: Trial) -> Verdict | None:
         """Judge a run, and make the further runs that could excuse it."""
         plan = trial.run.plan
-        if not self._twins and self._outcome(trial.facts).facts not in (one.facts for one in self._outcomes):
+        if not self._twins and self._outcome(trial.facts).facts not in (outcome.facts for outcome in self._outcomes):
             self._learn_first_masks()
         verdict = self._judge(trial)
         if _is_error(verdict) and self._unstudied:
@@ -135,7 +135,8 @@ class Oracle:
             self._add_rare_orders(trial)
             if patient.span_ns > self._plain[0].span_ns and _is_error(self._judge(patient)):
                 self._add_late_orders(patient.span_ns)
-        verdict, later = (self._judge(one) for one in (trial, patient))
+        verdict = self._judge(trial)
+        later = self._judge(patient)
         if not (verdict and verdict.is_error):
             return verdict
         if not (later and later.is_error):
@@ -152,7 +153,9 @@ class Oracle:
         function = f"{self._trials.subject.name}.{answer.call.function}"
         steps = (step for execution in self._executions if execution.function == function for step in execution.effects)
         usual = {own_lines(step) for step in steps if step.writes}
-        has_omitted_write = any(usual - _sure_writes(one) for one in trial.executions if one.function == function)
+        has_omitted_write = any(
+            usual - _sure_writes(execution) for execution in trial.executions if execution.function == function
+        )
         return (has_fault(trial.run.plan) or has_omitted_write) and self._is_new(answer)
 
     def _has_run_only_serial_code(self, trial: Trial) -> bool:
@@ -167,7 +170,11 @@ class Oracle:
     def _named(self, verdict: Verdict) -> Verdict:
         cause = verdict.detail.partition(":")[0]
         if verdict.kind == HANG:
-            stuck = [one.effects[-1] for one in verdict.trial.executions if not one.outcome and one.effects]
+            stuck = [
+                execution.effects[-1]
+                for execution in verdict.trial.executions
+                if not execution.outcome and execution.effects
+            ]
             cause = " ".join(sorted({step.description.partition(" ")[0] for step in stuck}))
         id = error_id(self._trials.subject.name, self._workload, verdict.kind, verdict.difference, cause)
         return verdict._replace(id=id)
@@ -178,7 +185,7 @@ class Oracle:
         race = likeliest_race(trial.executions) if hidden else None
         if race is None or race.read.description.startswith(("stat ", "access ")):  # these read no value
             return ""
-        targets = [hidden[one.name].target for one in targets_of(race.write) if one.name in hidden]
+        targets = [hidden[written.name].target for written in targets_of(race.write) if written.name in hidden]
         return f"two calls raced on {targets[0]}, whose value differs in every run" if targets else ""
 
     def _learn_ids(self) -> None:
@@ -193,7 +200,7 @@ class Oracle:
 
     def _skipped_ids(self, trial: Trial) -> Verdict | None:
         """Return a question if a counter has issued more ids than in any serial order. Some numbers allow no gaps."""
-        actual, *serial = (Counter(filter(self._ids.is_counter, one.state)) for one in (trial, *self._serial))
+        actual, *serial = (Counter(filter(self._ids.is_counter, run.state)) for run in (trial, *self._serial))
         if actual in serial:
             return None
         return Verdict(REPEATED, trial, Difference(serial[0] - actual, actual - serial[0]))
@@ -202,7 +209,7 @@ class Oracle:
         """Return an error if a list that calls change by position has its items in no serial order."""
         commands = "; ".join(step.description for step in self._effects if step.kind == "redis")
         for key in sorted(set(_BY_POSITION.findall(commands))):
-            actual, *serial = (self._list_at(key, one) for one in (trial, *self._serial))
+            actual, *serial = (self._list_at(key, run) for run in (trial, *self._serial))
             if actual.fields and actual not in serial:  # the list may have expired
                 return Verdict(RACE, trial, Difference(Counter(serial[:1]), Counter([actual])))
         return None
@@ -217,11 +224,11 @@ class Oracle:
 
         Their names can be random, so they are recognized by the code that opens them: its files outlast no serial run.
         """
-        opened = [(place, name, one) for one in self._plain for place, name in _opened_files(one)]
-        lasting = {place for place, name, one in opened if name in one.files}
+        opened = [(place, name, run) for run in self._plain for place, name in _opened_files(run)]
+        lasting = {place for place, name, run in opened if name in run.files}
         temporary = {place for place, _, _ in opened} - lasting
         names = {name for place, name in _opened_files(trial) if place in temporary}
-        names -= {name for one in self._plain for name in one.files}
+        names -= {name for run in self._plain for name in run.files}
         return [fact for fact in trial.facts if fact.kind != "file" or fact.place not in names]
 
     def _run_serially(self, calls: Sequence[Call], plan: Plan, **changes: Any) -> Trial:
@@ -249,12 +256,12 @@ class Oracle:
     def _update_outcomes(self, trial: Trial) -> None:
         """Mask the serial outcomes that can excuse a run, unless nothing has been learned since the last time."""
         span_ns = trial.span_ns
-        serial = [one for one, wait_ns in self._serial.items() if wait_ns <= span_ns]
+        serial = [run for run, wait_ns in self._serial.items() if wait_ns <= span_ns]
         twins = [(plain, twin) for twin, plain in self._twins.items() if self._serial.get(twin, 0) <= span_ns]
         if self._masked != (serial, twins, self._unstudied):
             self._masked = serial, twins, self._unstudied
-            self._masks = Masks([[self._ids.marked(one.facts) for one in pair] for pair in twins])
-            self._outcomes = [self._outcome(one.facts) for one in serial]
+            self._masks = Masks([[self._ids.marked(run.facts) for run in pair] for pair in twins])
+            self._outcomes = [self._outcome(run.facts) for run in serial]
             places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
             self._difference = partial(difference, serial_places=places)
 
@@ -283,7 +290,7 @@ class Oracle:
         The calls are sent at once, so that they are routed alike, and all but one start late.
         """
         calls = trial.executions[: len(self._workload.calls)]
-        steps = [step for one in calls for step in one.steps if step.kind == START]
+        steps = [step for call in calls for step in call.steps if step.kind == START]
         if len({step.instance for step in steps}) < 2 or self._has_background_work:
             return
         gap_ms = SPREAD_GAP_MS + 2 * longest_function_ns(self._plain[0].run) // MILLISECONDS
@@ -318,7 +325,9 @@ class Oracle:
             gap = self._difference(outcome.numbered, nearest.numbered)
         elif len(set(self._workload.calls)) == 1 and _is_only_sent_twice(trial, gap, nearest):
             return Verdict(REPEATED, trial, gap)
-        new_errors = [f"{one.error}: {one.value}" for one in trial.answers if one.error and self._is_new(one)]
+        new_errors = [
+            f"{answer.error}: {answer.value}" for answer in trial.answers if answer.error and self._is_new(answer)
+        ]
         is_single = len(self._workload.calls) == 1
         may_be_repetition = is_after_fault and not (is_single and new_errors)
         if may_be_repetition and (repeated := self._repetition(trial, outcome, is_single)) is not None:
@@ -326,7 +335,7 @@ class Oracle:
         if new_errors:
             return Verdict(EXCEPTION, trial, gap, new_errors[0])
         if _has_failed_task(gap):
-            raised = [one.result for one in trial.executions if one.outcome == "raised"]
+            raised = [execution.result for execution in trial.executions if execution.outcome == "raised"]
             return Verdict(EXCEPTION, trial, gap, f"{EXIT}: {trial.exit}" if trial.exit else "".join(raised[-1:]))
         # A paused call can race with its own redelivery.
         can_race = not is_single or any(point.fault == "pause" for point in trial.run.plan.points)
@@ -339,7 +348,7 @@ class Oracle:
         return (
             any(answer.error in _UNDECIDED for answer in trial.answers)
             or (_has_failed_task(gap) and not faults.isdisjoint({"refuse", *LONG_FAULTS}))
-            or ("refuse" in faults and any(not one.error and self._is_new(one) for one in trial.first_answers))
+            or ("refuse" in faults and any(not answer.error and self._is_new(answer) for answer in trial.first_answers))
         )
 
     def _repetition(self, trial: Trial, outcome: Outcome, is_single: bool) -> Difference | None:
@@ -347,7 +356,8 @@ class Oracle:
 
         Each place must then hold at least what it holds after a serial order, or after one that repeats a call.
         """
-        gaps = sorted((self._difference(outcome.facts, one.facts) for one in self._outcomes), key=lambda gap: gap.size)
+        gaps = [self._difference(outcome.facts, serial.facts) for serial in self._outcomes]
+        gaps.sort(key=lambda gap: gap.size)
         for gap in gaps:
             has_same_state = not _state(gap.missing) and not _state(gap.extra)
             is_only_answer = has_same_state and not any(answer.error for answer in trial.answers)
@@ -391,12 +401,14 @@ def _behaviour_of(trial: Trial) -> list[Hashable]:
 
 
 def _instructions_of(trials: Iterable[Trial]) -> set[Hashable]:
-    return {(code, end) for one in trials for code, visits in one.executed.items() for _, end in visits.arcs}
+    return {(code, end) for trial in trials for code, visits in trial.executed.items() for _, end in visits.arcs}
 
 
 def _is_one_at_a_time(trial: Trial) -> bool:
     """Whether each function has ended before the next took any step beyond its start."""
-    spans = sorted((one.steps[1].index, one.steps[-1].index) for one in trial.executions if one.steps[1:])
+    spans = sorted(
+        (execution.steps[1].index, execution.steps[-1].index) for execution in trial.executions if execution.steps[1:]
+    )
     return all(end < start for (_, end), (start, _) in pairwise(spans))
 
 

@@ -47,7 +47,9 @@ class Difference(NamedTuple):
 
     def on(self, target: str) -> Difference:
         """Return the part of the difference that concerns one `Fact.target` or `Fact.kind`."""
-        return Difference(*(Counter(one for one in of.elements() if target in (one.target, one.kind)) for of in self))
+        return Difference(
+            *(Counter(fact for fact in of.elements() if target in (fact.target, fact.kind)) for of in self)
+        )
 
 
 class Masks:
@@ -55,15 +57,17 @@ class Masks:
 
     def __init__(self, twins: list[list[list[Fact]]]) -> None:
         """Each of `twins` holds the facts of two runs of the same serial order."""
-        words = [(_words(one), _words(other)) for one, other in twins]
-        self._stable = {word for one, other in words for word in one & other}
-        self._id_shapes = {_shape(word) for one, other in words for word in (one ^ other) - self._stable}
+        words = [(_words(first), _words(other)) for first, other in twins]
+        self._stable = {word for first, other in words for word in first & other}
+        self._id_shapes = {_shape(word) for first, other in words for word in (first ^ other) - self._stable}
         self._fields: set[tuple[str, str]] = set()
         self._targets: set[str] = set()
-        for one, other in self._applied(twins):
-            values, other_values = _field_values(one), _field_values(other)
+        for first, other in self._applied(twins):
+            values, other_values = _field_values(first), _field_values(other)
             self._fields.update(key for key, _ in (values - other_values) + (other_values - values))
-        self._targets = {fact.target for one, other in self._applied(twins) for fact in (one - other) + (other - one)}
+        self._targets = {
+            fact.target for first, other in self._applied(twins) for fact in (first - other) + (other - first)
+        }
 
     def apply(self, facts: Iterable[Fact]) -> Outcome:
         pairs = sorted((self._masked(fact, None), fact) for fact in facts)
@@ -87,7 +91,7 @@ class Masks:
         return fact.target in self._targets or any((fact.target, name) in self._fields for name in whole)
 
     def _applied(self, twins: list[list[list[Fact]]]) -> list[tuple[Counter[Fact], Counter[Fact]]]:
-        return [(self.apply(one).facts, self.apply(other).facts) for one, other in twins]
+        return [(self.apply(first).facts, self.apply(other).facts) for first, other in twins]
 
     def _is_id(self, word: str) -> bool:
         return word.startswith(MARK) or (word not in self._stable and _shape(word) in self._id_shapes)

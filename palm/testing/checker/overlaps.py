@@ -13,13 +13,15 @@ from palm.sim.timeline.targets import targets_of
 
 def describe_overlaps(executions: Sequence[Execution]) -> Iterator[str]:
     """Yield sentences about the calls that ran at the same time, the most specific first."""
-    pairs = list(permutations([one for one in executions if one.steps], 2))
+    pairs = list(permutations([execution for execution in executions if execution.steps], 2))
     for call, other in pairs:
         writes = [step for step in other.effects[:MAX_COMPARED_EFFECTS] if step.writes and targets_of(step)]
         for first, second in pairwise(writes):
             for step in call.effects[:MAX_COMPARED_EFFECTS]:
                 is_between = first.done_index < step.done_index < second.done_index
-                if is_between and any(one.overlaps(two) for one in targets_of(step) for two in targets_of(first)):
+                if is_between and any(
+                    used.overlaps(written) for used in targets_of(step) for written in targets_of(first)
+                ):
                     yield (
                         f"{describe_call(call)} did `{step.description}` at {cite(step)}, after {describe_call(other)} "
                         f"did `{first.description}` and before its `{second.description}`."

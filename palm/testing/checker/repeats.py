@@ -57,7 +57,9 @@ class Repeats:
         if plan.points and len(trial.run.injected) == len(plan.points) and (moment := self._moment_of(plan)):
             self._covered.add(moment)
             if moment.fault != "kill" and plan in self._trials:
-                self._covered.update(moment._replace(position=one) for one in _equivalent_to(moment.position, trial))
+                self._covered.update(
+                    moment._replace(position=position) for position in _equivalent_to(moment.position, trial)
+                )
 
     def has(self, plan: Plan) -> bool:
         """Whether the run of a plan would be equivalent to one that was added."""
@@ -72,17 +74,21 @@ class Repeats:
         steps = {(step.kind, step.number): step for call in calls for step in call.steps}
         if (step := steps.get((point.kind, point.number))) is None or (call := step.execution) is None:
             return None
-        made = [one for one in call.effects if one.index < step.index + (point.phase == "after")]
+        made = [effect for effect in call.effects if effect.index < step.index + (point.phase == "after")]
         end_ns = (call.ended_ns or 0) + point.duration_ms * MILLISECONDS
-        is_alone = all(one is call or one.began_ns > end_ns or (one.ended_ns or inf) < step.at_ns for one in calls)
+        is_alone = all(
+            other is call or other.began_ns > end_ns or (other.ended_ns or inf) < step.at_ns for other in calls
+        )
         if point.fault == "delay" and (is_alone or 0 < len(made) == len(call.effects)):
             return _NO_EFFECT
         others = _overlapping(call, calls)
         # The calls that have ended before this one began are part of its name, because none can overtake it.
-        name = tuple((one.message, one.payload) for one in calls[: calls.index(call) + 1] if one not in others)
+        name = tuple(
+            (earlier.message, earlier.payload) for earlier in calls[: calls.index(call) + 1] if earlier not in others
+        )
         if point.fault == "kill" and not others:  # a crash undoes what is not visible yet
-            return _Moment(point.fault, name, sum(_access_of(one) is Access.VISIBLE for one in made))
-        started = [one for other in others for one in other.effects if one.index < step.index]
+            return _Moment(point.fault, name, sum(_access_of(effect) is Access.VISIBLE for effect in made))
+        started = [effect for other in others for effect in other.effects if effect.index < step.index]
         if point.fault in ("delay", "pause") and all(starmap(_may_come_first, product(made, started))):
             return _Moment(point.fault, name, len(made))
         return None
@@ -97,7 +103,9 @@ def _equivalent_to(position: int, trial: Trial) -> range:
     overtaking = [step for step in others if step.is_done and step.done_ns <= held.until_ns]
 
     def count_passable(steps: list[Step], *barriers: Access) -> int:
-        passable = (_access_of(one) not in barriers and all(_commute(one, two) for two in overtaking) for one in steps)
+        passable = (
+            _access_of(step) not in barriers and all(_commute(step, other) for other in overtaking) for step in steps
+        )
         return sum(takewhile(bool, passable))
 
     # A call that waits for a lock must still wait, so no lock may be released later on, or not be taken yet earlier.
@@ -139,11 +147,11 @@ def _access_of(step: Step) -> Access:
     if not step.statements:
         return Access.VISIBLE if step.writes else Access.READ
     text = "; ".join(sql.strip() for sql, _ in step.statements)
-    own = [one for one in (step.execution.steps if step.execution else ()) if one.kind == step.kind]
-    stays_open = next((one.is_in_transaction for one in own if one.index > step.index), False)
-    earlier = (_access_of(one) for one in own if one.index < step.index)
+    own = [other for other in (step.execution.steps if step.execution else ()) if other.kind == step.kind]
+    stays_open = next((other.is_in_transaction for other in own if other.index > step.index), False)
+    earlier = (_access_of(other) for other in own if other.index < step.index)
     if step.kind == "postgres" and text.upper() in ("COMMIT", "ROLLBACK"):
-        return Access.NONE if all(one in (Access.NONE, Access.READ) for one in earlier) else Access.VISIBLE
+        return Access.NONE if all(access in (Access.NONE, Access.READ) for access in earlier) else Access.VISIBLE
     if stays_open and _BOOKKEEPING.fullmatch(text):
         return Access.NONE
     # SQLite's rollback is not a step, so the last statement of a transaction stands for its end.
@@ -152,10 +160,14 @@ def _access_of(step: Step) -> Access:
     if not step.writes and not (step.kind == "postgres" and _LOCKS_OR_CALLS.search(text)):
         return Access.READ
     # The transaction of the next step may be that of another connection.
-    is_inside = step.is_in_transaction or text.upper().startswith("BEGIN") or all(one is Access.READ for one in earlier)
+    is_inside = (
+        step.is_in_transaction or text.upper().startswith("BEGIN") or all(access is Access.READ for access in earlier)
+    )
     return Access.UNCOMMITTED if stays_open and is_inside else Access.VISIBLE
 
 
 def _overlapping(call: Execution, calls: list[Execution]) -> list[Execution]:
     others = (other for other in calls if other is not call)
-    return [one for one in others if one.began_ns < (call.ended_ns or inf) and call.began_ns < (one.ended_ns or inf)]
+    return [
+        other for other in others if other.began_ns < (call.ended_ns or inf) and call.began_ns < (other.ended_ns or inf)
+    ]

@@ -85,7 +85,9 @@ class RunFiles:
         return {path for path in paths if self._is_kept_open[path]}
 
     def _open_paths(self) -> set[Path]:
-        return {one.path for one in list(self.open_databases) if one.roll_back() and one.path.exists()}
+        return {
+            database.path for database in list(self.open_databases) if database.roll_back() and database.path.exists()
+        }
 
 
 def _empty(folder: Path, kept: set[str]) -> None:

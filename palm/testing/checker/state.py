@@ -184,7 +184,9 @@ def _redis_items(execute: Callable[..., Any], key: bytes) -> list[Any]:
             members = _pairs(execute("ZRANGE", key, 0, -1, "WITHSCORES"))
             return [{"member": item, "score": float(score)} for item, score in members]
         case b"stream":
-            return [{str(name): value for name, value in _pairs(one)} for _, one in execute("XRANGE", key, "-", "+")]
+            return [
+                {str(name): value for name, value in _pairs(fields)} for _, fields in execute("XRANGE", key, "-", "+")
+            ]
     return []
 
 

@@ -30,14 +30,14 @@ def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
     payload, groups = call.payload, []
     if parameters := subject.parameters.get(call.function):
         for name, hint in parameters.hints.items():
-            groups.append([{**payload, name: one} for one in alternatives(hint, payload.get(name))])
+            groups.append([{**payload, name: value} for value in alternatives(hint, payload.get(name))])
     elif subject.takes_json(call.function):
         groups.append(alternatives(subject.signatures[call.function].payload.type, payload))
     # The parameters take turns, so that a long enum cannot use up the runs.
-    payloads = (one for one in chain(*zip_longest(*groups)) if one is not None)
-    yield from (with_plausible_texts(subject, Call.of(call.function, one)) for one in payloads)
+    payloads = (variant for variant in chain(*zip_longest(*groups)) if variant is not None)
+    yield from (with_plausible_texts(subject, Call.of(call.function, variant)) for variant in payloads)
     for path, leaf in leaves(payload):
-        yield from (call.replaced(path, one) for one in compared_with(leaf, trial) if type(one) is type(leaf) is str)
+        yield from (call.replaced(path, text) for text in compared_with(leaf, trial) if type(text) is type(leaf) is str)
 
 
 def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough: bool) -> Iterator[list[Call]]:
@@ -52,7 +52,9 @@ def with_numbers(call: Call, trial: Trial, state: Sequence[Fact], *, is_thorough
     for path, leaf in leaves(call.payload):
         if type(leaf) in (int, float) and not _KEY.fullmatch(name_of(path, "")):
             values = compared_with(leaf, trial) + others
-            numbers = (type(leaf)(one) for one in values if type(one) in (int, float) and abs(one) <= MAX_NUMBER)
+            numbers = (
+                type(leaf)(value) for value in values if type(value) in (int, float) and abs(value) <= MAX_NUMBER
+            )
             for number in [number for number in dict.fromkeys(numbers) if number != leaf][:MAX_NUMBERS]:
                 yield [call.replaced(path, number + distance) for distance in (0, 1, -1)]
 

@@ -163,7 +163,7 @@ class Trial:
     @property
     def has_background_steps(self) -> bool:
         """Whether the server did anything outside its functions, once the first had started."""
-        began_ns = min((one.began_ns for one in self.executions), default=0)
+        began_ns = min((execution.began_ns for execution in self.executions), default=0)
         steps = (step for step in self.run.timeline.steps if step.at_ns >= began_ns and (step.source or step.stack))
         return any(step.is_in_background for step in steps)
 
@@ -254,7 +254,7 @@ class Trials:
         has_started_late = any(name.startswith("django") for name in trial.run.instances)
         has_enqueued = has_started_late or any(step.kind == "journal" for step in trial.run.timeline.steps)
         # `enqueue(connection=...)` is refused until the workers have moved the journal to Django's database.
-        was_refused = any("BadRequest" in one.error_types for one in trial.run.timeline.executions)
+        was_refused = any("BadRequest" in execution.error_types for execution in trial.run.timeline.executions)
         if is_repeated := (has_enqueued or was_refused) and has_tasks() and not self._has_workers(workload):
             self._enqueuing.update(workload.functions or [None])
         return is_repeated
@@ -285,7 +285,8 @@ class Trials:
         # One line of the user's can lead to many operations in a helper, a library or a loop.
         rounds = _rounds_in(run.timeline.executions)
         run.opportunities = [
-            one._replace(site=(one.site, one.step.stack, rounds.get(one.step, 0))) for one in run.opportunities
+            opportunity._replace(site=(opportunity.site, opportunity.step.stack, rounds.get(opportunity.step, 0)))
+            for opportunity in run.opportunities
         ]
         return trial
 
@@ -354,7 +355,9 @@ class _Caller:
             waiting = (name for name in waiting_tasks(sim) if not self._subject.has_task(name))
             trial.waiting_tasks = [name for name in waiting if name not in waiting_before]
             servers = sim.services.redis.items()
-            trial.redis_urls = tuple(f"redis://{one.name}/{db}" for one, server in servers for db in server.data.dbs)
+            trial.redis_urls = tuple(
+                f"redis://{service.name}/{db}" for service, server in servers for db in server.data.dbs
+            )
 
     def _start(self, has_workers: bool) -> None:
         sim, subject = self._sim, self._subject
@@ -419,7 +422,9 @@ class _Caller:
         except errors.WaitTimeout:
             raise Hang(f"`{call}` got no answer in {LONGEST_WAIT_S} simulated seconds") from None
         except errors.HandlerFailed as error:
-            raised = [one for one in self._sim.timeline.executions if one.error_types[:1] == (error.kind,)]
+            raised = [
+                execution for execution in self._sim.timeline.executions if execution.error_types[:1] == (error.kind,)
+            ]
             code = raised[-1].line.text if raised and raised[-1].line else ""
             is_deliberate = "raise " in code or "Lock" in error.kind or "Timeout" in error.kind
             return Answer(call, f"{error.text} ({error.place})", error.kind, is_deliberate)

@@ -218,7 +218,8 @@ class Workloads:
             returned += known_in(answer.value, answer.call.function, result_index=index)
             passed += known_in(answer.call.payload)
         # A number that a call returned, such as a balance, is rarely an argument, unless it is an id.
-        known = [*passed, *(one for one in returned if type(one.value) is str or "id" in one.name), *self._rows]
+        usable = [result for result in returned if type(result.value) is str or "id" in result.name]
+        known = [*passed, *usable, *self._rows]
         calls = list(self._examples)
         for generated in self.generated.values():
             call = arguments.bound(generated, known, self._is_valid)
@@ -337,7 +338,9 @@ class Workloads:
         for calls in series:
             trial = self._run(case.before, calls, instances)
             name = f"{self._trials.subject.name}.{case.call.function}"
-            paths = [(one.outcome, path_of(one)) for one in trial.executions if one.function == name]
+            paths = [
+                (execution.outcome, path_of(execution)) for execution in trial.executions if execution.function == name
+            ]
             results = [answer.value for answer in trial.answers]
             for index in range(2, len(paths) if len(paths) == len(results) == len(calls) else 0):
                 was_constant = results[:index] == results[:1] * index

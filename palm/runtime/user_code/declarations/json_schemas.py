@@ -72,7 +72,9 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
     }
     if names := [name for name, field in fields.items() if isinstance(field.type, dict)]:
         hints = parameters_of(signature.receiver, name).hints if is_rpc else _field_hints(payload.type)
-        columns["nested"] = {one: fields_of_hint(hints[one]) for one in names if one in hints}
+        columns["nested"] = {
+            field_name: fields_of_hint(hints[field_name]) for field_name in names if field_name in hints
+        }
     return columns
 
 

@@ -121,7 +121,7 @@ def _skips_mixin(method: Any) -> bool:
 
 def _reporting(method: Callable[..., T]) -> Callable[..., T]:
     def report(self: Any, sql: str, *args: Any, **options: Any) -> T:
-        given = [list(one) if isinstance(one, Iterator) else one for one in args]  # a retry needs the rows again
+        given = [list(arg) if isinstance(arg, Iterator) else arg for arg in args]  # a retry needs the rows again
         connection = self if isinstance(self, _Connection) else self.connection
         keyword = "SCRIPT" if method.__name__ == "executescript" else ""
         return _run(connection, sql, given[0] if given else (), partial(method, self, sql, *given, **options), keyword)

@@ -24,4 +24,5 @@ def refuse_methods(real: Any, **reasons: str) -> type:
         return real.__new__(cls)
 
     methods = {name: refuse(new if name == "__new__" else getattr(real, name), why) for name, why in reasons.items()}
-    return AcceptsRealInstances(real.__name__, (real,), {name: staticmethod(one) for name, one in methods.items()})
+    namespace = {name: staticmethod(method) for name, method in methods.items()}
+    return AcceptsRealInstances(real.__name__, (real,), namespace)
