@@ -139,13 +139,19 @@ class Merge(Connector):
                 candidates.append(feed)
         return min(candidates, key=lambda feed: feed.taken_at, default=None)
 
-    def partitions(self, now: CaughtUp) -> PartitionStates:
-        """Internal: return `SourceStatus.partitions`, given the number of messages so far and the time."""
+    def partitions(self, newly_caught_up: CaughtUp) -> PartitionStates:
+        """Internal: return the state of every partition of every source, after a `read`.
+
+        The state is None if the partition may have unread records, and otherwise says when its end was reached. A
+        partition that has just reached its end gets the state `newly_caught_up`, which holds the job's next sequence
+        number and the current time. The caller supplies it because a source does not know the sequence numbers.
+        """
         open_ended = [feed for feed in self._feeds if not _is_finite(feed.source)]
         states: PartitionStates = {}
         for feed, partitions in self._feeds.items():
+            # Stages give up on a waiting source sooner if another, which may be endless, still delivers records.
             live_at = max((other.delivered_at for other in open_ended if other is not feed), default=-inf)
-            states |= partitions.update(now, live_at)
+            states |= partitions.update(newly_caught_up, live_at)
         return states
 
     def ack(self, position: Any) -> None:

@@ -53,7 +53,7 @@ class Agenda:
     """The rows of the timed stage at `index`. Methods that change them return writes for the stage's next commit.
 
     Attributes:
-        summary: What the stage remembers of its events. `save_summary` stores it.
+        summary: What the stage remembers of its events. `build_summary_write` returns the write that stores it.
     """
 
     def __init__(self, job: SenderContext, index: int) -> None:
@@ -127,7 +127,7 @@ class Agenda:
     def count_inserted(self, count: int) -> Write:
         return self._waiting.add(count)
 
-    def save_summary(self) -> Write:
+    def build_summary_write(self) -> Write:
         return partial(self._entries.save, rows=[(*_SUMMARY_POSITION, pack(self.summary))])
 
 

@@ -119,15 +119,19 @@ class PartitionedSender:
 
     def _run(self, batch: _Batch, groups: Sequence[Indexes], patience_s: float) -> list[int]:
         """Send rounds of requests, and return the indexes of the events for which there was no time."""
-        operation, events, max_events = batch.operation, batch.events, 1 if self._sends_singly else MAX_REQUEST_EVENTS
-        partitions, work_s = [_Partition(batch, indexes, max_events) for indexes in groups if indexes], 0.0
+        operation = batch.operation
+        events = batch.events
+        max_events = 1 if self._sends_singly else MAX_REQUEST_EVENTS
+        partitions = [_Partition(batch, indexes, max_events) for indexes in groups if indexes]
+        work_s = 0.0
         if not partitions:
             return []
         if not self._has_met_old_server and isinstance(id := events.ids[0], Numbered) and is_uniform(events.ids):
             batch.id_prefix = id.prefix
         batch.has_one_record = is_uniform(events.records)
         batch.request_budget_ns = int(max(ROUND_S / len(partitions), MIN_REQUEST_S) * 1e9)
-        stop_at, rounds = time.monotonic() + patience_s, 0
+        stop_at = time.monotonic() + patience_s
+        rounds = 0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             # A single partition that lags may have met one slow event, after which the rest is quick.
             if rounds >= (2 if len(partitions) == 1 else 1) and time.monotonic() > stop_at:
@@ -193,12 +197,14 @@ class _Partition:
         self._next += 1
 
     def _request(self) -> StreamRequest:
-        batch, events = self._batch, self._batch.events
+        batch = self._batch
+        events = self._batch.events
         max_events = 1 if self._next < self._isolate_until else self._max_events
         while True:
             self.sent = sent = self._indexes[self._next : self._next + max_events]
             slot_counts, slots = self._assign_slots() if batch.operation == "apply" else ([], [])
-            payloads, states = pick(events.payloads, sent), list(map(batch.states.__getitem__, self._state_keys))
+            payloads = pick(events.payloads, sent)
+            states = list(map(batch.states.__getitem__, self._state_keys))
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
@@ -224,7 +230,8 @@ class _Partition:
 
     def _assign_slots(self) -> tuple[list[int], list[int]]:
         """Set `_state_keys` for the events in `sent`, and return the request's `slot_counts` and `slots`."""
-        slot_of, batch = defaultdict[Any, int](count().__next__), self._batch
+        slot_of = defaultdict[Any, int](count().__next__)
+        batch = self._batch
         if batch.windows is None:
             slot_counts = []
             slots = list(map(slot_of.__getitem__, pick(batch.events.keys, self.sent)))
@@ -251,4 +258,5 @@ class _Partition:
         self._next += reply.answered
         self.took_ns = reply.took_ns
         if reply.next_raises:
-            self._isolate_until, self._failed_try = self._next + 1, reply.failed_try
+            self._isolate_until = self._next + 1
+            self._failed_try = reply.failed_try

@@ -115,14 +115,16 @@ class StreamSender:
             if stage.idle_s is not None:
                 is_adjacent = (earlier_stage, stage) in pairwise(stateful)
                 stage.earlier = EarlierStages(job, stage.index, watermarked[:count], is_adjacent=is_adjacent)
-        self._size, self._retry_size = BatchSize(), BatchSize()
+        self._size = BatchSize()
+        self._retry_size = BatchSize()
         self._ranked_from = 1 + stateful[-1].index
         """The index in the route at which events get their ranks."""
         self._next_rank = 0
         job.traits.has_set_aside = job.read(partial(has_ranks, job.id))
         self._waiting = Events()
         """The inputs that are waiting for the next batch."""
-        self._numbered, self._last_record = Numbered(job.prefix), NO_RECORD
+        self._numbered = Numbered(job.prefix)
+        self._last_record = NO_RECORD
         self._is_finished = False
         self._retries = -1
         rows = job.read(lambda tx: tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [job.id]))
@@ -137,7 +139,8 @@ class StreamSender:
             if not self._waiting:
                 self._take_inputs(self._size.limit, self._idle_timeout_s())
             if self._retries != (retries := self._job.journal.retries):  # an operator has asked for something
-                self._retries, self._retry_size = retries, BatchSize()
+                self._retries = retries
+                self._retry_size = BatchSize()
                 for stage in self._watermarked:
                     stage.apply_reset()
                 self._retry_steps()
@@ -223,7 +226,8 @@ class StreamSender:
         started_at = time.monotonic()
         changes = Changes(size_bytes=batch.size_bytes, patience_s=inf if is_retry else size.patience_s)
         sequences: list[Any] = batch.sequences
-        events_by_stage, errors = {0: batch}, dict[int, PalmError]()
+        events_by_stage = {0: batch}
+        errors = dict[int, PalmError]()
         if min(sequences) < self._next_sequence:
             events_by_stage, errors = resume(
                 self._job, batch, self._next_sequence, self._ranked_from, is_retry, changes
@@ -261,7 +265,8 @@ class StreamSender:
     def _emit(self, stage: WindowedStage, rows: list[tuple[int, bytes, bytes]], size: BatchSize) -> None:
         # Stateless stages postpone only the last results, whose windows can simply stay where they are.
         can_postpone = stage.index + 1 == self._ranked_from
-        started_at, changes = time.monotonic(), Changes(patience_s=size.patience_s if can_postpone else inf)
+        started_at = time.monotonic()
+        changes = Changes(patience_s=size.patience_s if can_postpone else inf)
         results, set_aside = self._pass_through({stage.index + 1: stage.results_of(rows)}, changes)
         failed = [event for event in set_aside if not event.is_postponed]
         postponed_count = len(set_aside) - len(failed)
@@ -286,7 +291,8 @@ class StreamSender:
         """Run the events and timers that the watermark has released, and commit each page with its results."""
         size = self._watermarked[stage]
         while stage.is_behind:
-            started_at, changes = time.monotonic(), Changes(patience_s=size.patience_s)
+            started_at = time.monotonic()
+            changes = Changes(patience_s=size.patience_s)
             events = stage.release(size.limit, changes)
             changes.seconds_by_stage[stage.index] = time.monotonic() - started_at
             if changes.writes:
@@ -298,7 +304,8 @@ class StreamSender:
     def _retry_steps(self) -> None:
         """Resume the failures that have no message, because they have come out of a timed stage."""
         while self._timed:
-            started_at, changes = time.monotonic(), Changes()
+            started_at = time.monotonic()
+            changes = Changes()
             index, events, timer_keys = take_queued_steps(self._job, self._retry_size.limit, self._ranked_from, changes)
             if not (count := len(events) + len(timer_keys)):
                 return
@@ -315,7 +322,8 @@ class StreamSender:
 
         Returns the results, and the events that have failed or were postponed.
         """
-        events, set_aside = Events(), list[SetAside]()
+        events = Events()
+        set_aside = list[SetAside]()
         for stage in self._stages:
             if arriving := self._arrive(stage.index, events_by_stage, events, set_aside):
                 started_at = time.monotonic()
@@ -340,12 +348,14 @@ class StreamSender:
         if postponed:  # no event may overtake a postponed one
             first = min(postponed)
             is_later = [sequence is not None and sequence >= first for sequence in events.sequences]
-            later, events = events.select(where(is_later)), events.select(where(list(map(not_, is_later))))
+            later = events.select(where(is_later))
+            events = events.select(where(list(map(not_, is_later))))
             later.postpone(range(len(later)))
             set_aside += set_aside_in(later, index)
         if index == self._ranked_from:
             start = max(self._next_rank, self._job.journal.commits * RANKS_PER_COMMIT)
-            self._next_rank, ranks = start + len(events), events.ranks
+            self._next_rank = start + len(events)
+            ranks = events.ranks
             events.ranks = list(range(start, self._next_rank))
             if starting:  # a retry keeps the rank of its first attempt
                 events.ranks = [new if old is None else old for old, new in zip(ranks, events.ranks, strict=True)]
@@ -403,7 +413,8 @@ def _endings_of(
             emitted.append((id := results.id_at(index), payload))
             ranks[id] = rank
         elif (first := endings[sequence]) == ():
-            endings[sequence], ranks[sequence] = payload, rank
+            endings[sequence] = payload
+            ranks[sequence] = rank
         else:
             several.setdefault(sequence, [(first, ranks[sequence])]).append((payload, rank))
     for sequence, pairs in several.items():
@@ -415,7 +426,9 @@ def _stages_of(job: SenderContext, kinds: Sequence[Kind], descriptions: dict[int
     """Split the route at its stateful stages, and add theirs to `descriptions`. Raises BadRequest if the route contains
     a reduction, or if a stateful stage is inside a branch of the route.
     """
-    route, stages, start = job.route, list[Stage](), 0
+    route = job.route
+    stages = list[Stage]()
+    start = 0
     reads_source = True
     for index, kind in enumerate(kinds):
         if kind.reduces:

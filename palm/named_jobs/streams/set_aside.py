@@ -124,7 +124,8 @@ def resume(
     # Results that a sink has rejected have passed every stage, and go straight to the sinks.
     events_by_stage = defaultdict[int, Events](Events)
     for sequence, results in rejected.items():
-        id, count = rejected_ids[sequence], len(results)
+        id = rejected_ids[sequence]
+        count = len(results)
         stored_ranks = ranks.get((sequence, id), [])
         padded_ranks = (stored_ranks + [OLDEST] * count)[:count]
         events_by_stage[len(job.route)].add([sequence] * count, [id] * count, results, ranks=padded_ranks)
@@ -137,7 +138,8 @@ def resume(
             errors.setdefault(row.sequence, error)
             continue
         resumed_rows.append((row.number,))
-        index, counted = index_of[row.sequence], _windows_counted_in(error)
+        index = index_of[row.sequence]
+        counted = _windows_counted_in(error)
         if row.stage == 0:  # the batch itself has this event
             batch.counted[index] = counted
             from_start.add(row.sequence)
@@ -173,7 +175,8 @@ def take_queued_steps(
         (list(run) for _, run in groupby(rows, lambda row: (row[1], IS_TIMER in vars(unpack_error(row[4]))))), []
     )
     ranks = job.read(lambda tx: load_ranks(tx, job.id, [(None, row[2]) for row in rows]))
-    events, timer_keys = Events(), []
+    events = Events()
+    timer_keys = []
     for _, _, id, payload, packed_error in rows:
         if IS_TIMER in vars(error := unpack_error(packed_error)):
             timer_keys.append(payload)

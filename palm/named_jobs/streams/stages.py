@@ -162,7 +162,8 @@ class StatelessStages:
 
 
 def _inputs_of(events: Events) -> Inputs:
-    indexes, lines = range(len(events)), [sequence or 0 for sequence in events.sequences]
+    indexes = range(len(events))
+    lines = [sequence or 0 for sequence in events.sequences]
     records = dict(enumerate(map(lines_later, events.records, lines)))
     return Inputs(indexes, events.ids_at(indexes), events.payloads, events.forms_at(indexes), records)
 
@@ -206,7 +207,8 @@ class WatermarkedStage(ABC):
         *,
         reads_source: bool,
     ) -> None:
-        self.index, self.idle_s = index, idle_s
+        self.index = index
+        self.idle_s = idle_s
         self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self.earlier: EarlierStages | None = None
@@ -215,8 +217,10 @@ class WatermarkedStage(ABC):
         self._warned_sources: set[str] = set()
         self._key = [job.id, index]
         self._reads_source = reads_source
-        self._files = job.files if reads_source else None
-        self._partition_of = merged_partition_of if job.merged else attrgetter("file" if self._files else "partition")
+        self._file_source = job.files if reads_source else None
+        """The job's source, if it consists of files and this stage gets its events from it."""
+        partition_field = "file" if self._file_source else "partition"
+        self._partition_of = merged_partition_of if job.merged else attrgetter(partition_field)
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
         self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
@@ -225,7 +229,8 @@ class WatermarkedStage(ABC):
         self._watermarks = Watermarks(NO_WATERMARK, {}, idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
-        self._explanations, self._explained_at = StateTable(job.id, RecordKind.WATERMARK_HOLDER), time.monotonic()
+        self._explanations = StateTable(job.id, RecordKind.WATERMARK_HOLDER)
+        self._explained_at = time.monotonic()
         self._explanation: bytes | None = None
         job.read(self._load_watermarks)
 
@@ -279,7 +284,8 @@ class WatermarkedStage(ABC):
 
     def _explain(self, holder: Any) -> None:
         """Store what holds the watermark back, for `palm why`."""
-        explanation, self._explained_at = None, time.monotonic()
+        explanation = None
+        self._explained_at = time.monotonic()
         if holder is not None and self.is_held_back:
             state = (
                 "has not been read to its end"
@@ -304,7 +310,7 @@ class WatermarkedStage(ABC):
             self._watermarks.reset(reset_to)
             self._on_reset(reset_to)
             clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
-            changes = Changes([self._save_watermarks(), write_of(clear, *self._key, reset_to)])
+            changes = Changes([self._build_watermark_write(), write_of(clear, *self._key, reset_to)])
             self._job.outcome_queue.record(Progress(write=changes.write))
 
     @abstractmethod
@@ -332,15 +338,15 @@ class WatermarkedStage(ABC):
         """Note that the watermark has moved back."""
 
     def _reachable(self, partitions: Mapping[Any, CaughtUp | None], processed: float, now: float) -> int:
-        if self._files:  # until the last file is read, one may follow that covers the same hours
-            partitions = {self._files.last_file: None}
+        if self._file_source:  # until the last file is read, one may follow that covers the same hours
+            partitions = {self._file_source.last_file: None}
         return self._watermarks.reachable(partitions if self._reads_source else {}, processed, now)
 
     def _advance_to(self, watermark_us: int) -> None:
         if watermark_us > (before := self._watermarks.combined):
             self._watermarks.combined = watermark_us
             self._on_advance(before)
-            self._job.outcome_queue.record(Progress(write=self._save_watermarks()))
+            self._job.outcome_queue.record(Progress(write=self._build_watermark_write()))
 
     def _load_watermarks(self, tx: Transaction) -> None:
         query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
@@ -348,11 +354,12 @@ class WatermarkedStage(ABC):
             self._watermarks.combined = watermark
             if partitions is not None:  # release 0.3.0 stored only the first column
                 pairs = msgspec.msgpack.decode(partitions, type=list[tuple[int | str | tuple[Any, ...] | None, int]])
-                self._watermarks.by_partition, self._reopened_until = dict(pairs), reopened_until
+                self._watermarks.by_partition = dict(pairs)
+                self._reopened_until = reopened_until
         self._explanation = self._explanations.get(tx, (self.index, b""))
 
-    def _save_watermarks(self) -> Write:
-        """Return a write that stores the watermarks as they are now."""
+    def _build_watermark_write(self) -> Write:
+        """Return a write that stores the watermarks as they are now. The caller must add it to a commit."""
         values = [self._watermarks.combined, pack(list(self._watermarks.by_partition.items())), self._reopened_until]
         return write_of(
             "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
@@ -400,10 +407,11 @@ class WindowedStage(WatermarkedStage):
         job.read(partial(self._server.check_shape, shape))
 
     def process(self, events: Events, changes: Changes) -> Events:
-        watermarks, indexes = self._watermarks, self._server.ready_events(events, changes)
-        horizon = self._horizon.judge(pick(events.times_us, indexes), watermarks.highest, time.time())
+        watermarks = self._watermarks
+        indexes = self._server.ready_events(events, changes)
+        future_limit = self._horizon.future_limit(pick(events.times_us, indexes), watermarks.highest, time.time())
         before = watermarks.by_partition.copy()
-        windows, late_ends = self._assign_windows(events, indexes, *horizon)
+        windows, late_ends = self._assign_windows(events, indexes, *future_limit)
         refused_ends = self._drop_corrections(windows)
         self._server.apply(events, where(windows), windows, changes, self._reopened_until)
         for index, end in (late_ends | refused_ends).items():
@@ -415,32 +423,40 @@ class WindowedStage(WatermarkedStage):
             # The events after a postponed one must not make it late, so they advance the watermark when it resumes.
             done = bisect_left(indexes, events.errors.index(POSTPONED))
             watermarks.by_partition = before
-            self._assign_windows(events, indexes[:done], *horizon)
+            self._assign_windows(events, indexes[:done], *future_limit)
             for index in indexes[done:]:
                 events.errors[index] = events.errors[index] or POSTPONED_COUNTED
         if self.earlier is not None:
             changes.writes += self.earlier.note_results(events, indexes)
         watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
-        changes.writes.append(self._save_watermarks())
-        self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
+        changes.writes.append(self._build_watermark_write())
+        self.has_open_windows = True
+        self.last_event_at = self._job.source_wait_s()
         return Events()
 
     def _assign_windows(
-        self, events: Events, indexes: Indexes, clock_limit_us: float, may_advance: bool
+        self, events: Events, indexes: Indexes, latest_us: float, may_advance_watermark: bool
     ) -> tuple[list[Sequence[StateKey]], dict[int, int]]:
         """Advance the watermarks of the partitions over these events. Returns the open windows of every event, and for
         each late event the end of the first window that it has missed.
         """
-        ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
-        by_partition, combined, partition_of = watermarks.by_partition, watermarks.combined, self._partition_of
+        ends_of = self.window.ends_of
+        late_us = self.window.late_us
+        watermarks = self._watermarks
+        by_partition = watermarks.by_partition
+        combined = watermarks.combined
+        partition_of = self._partition_of
         windows: list[Sequence[StateKey]] = [()] * len(events)
         late_ends: dict[int, int] = {}
         for index in indexes:
-            key, time_us, record = events.keys[index], events.times_us[index], events.records[index]
-            if time_us > clock_limit_us and time_us > watermarks.highest + self._ahead_us:
+            key = events.keys[index]
+            time_us = events.times_us[index]
+            record = events.records[index]
+            if time_us > latest_us and time_us > watermarks.highest + self._ahead_us:
                 events.errors[index] = self._future_error(events.id_at(index), time_us)
                 continue
-            ends, partition = ends_of(time_us), partition_of(record)
+            ends = ends_of(time_us)
+            partition = partition_of(record)
             if isinstance(partition, str) and partition not in by_partition:
                 watermarks.start_file(partition)
             own = by_partition.get(partition, NO_WATERMARK)
@@ -452,8 +468,9 @@ class WindowedStage(WatermarkedStage):
                     late_ends[index] = ends[0]
             elif counted != ALL_WINDOWS:
                 windows[index] = [(end, key) for end in ends[: len(ends) - counted]]
-                self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
-            if time_us - late_us > own and may_advance:
+                self._reopened_until = max(self._reopened_until, ends[-1])
+                self.has_closed_windows = True
+            if time_us - late_us > own and may_advance_watermark:
                 by_partition[partition] = time_us - late_us
         return windows, late_ends
 
@@ -471,7 +488,8 @@ class WindowedStage(WatermarkedStage):
         refused_ends = {}
         for index, own in enumerate(windows):
             if last := max(filter(closed.__contains__, own), default=None):
-                windows[index], refused_ends[index] = own[own.index(last) + 1 :], last[0]
+                windows[index] = own[own.index(last) + 1 :]
+                refused_ends[index] = last[0]
         return refused_ends
 
     def close_all(self, *, is_finished: bool) -> None:
@@ -520,7 +538,8 @@ class WindowedStage(WatermarkedStage):
         return rows
 
     def results_of(self, rows: list[tuple[int, bytes, bytes]]) -> Events:
-        events, results = Events(), [self._window_result(*row) for row in rows]
+        events = Events()
+        results = [self._window_result(*row) for row in rows]
         ids = [id for id, _ in results]
         payloads = [payload for _, payload in results]
         starts_us = [end_us - self.window_us for end_us, _, _ in rows]
@@ -533,7 +552,8 @@ class WindowedStage(WatermarkedStage):
         changes.size_bytes += sum(len(value) for _, _, value in rows)
 
     def _on_advance(self, before_us: int) -> None:
-        size, step = self.window.size_us, self.window.step_us
+        size = self.window.size_us
+        step = self.window.step_us
         self.has_closed_windows |= (self._watermarks.combined - size) // step > (before_us - size) // step
 
     def _on_reset(self, reset_to: int) -> None:
@@ -541,7 +561,8 @@ class WindowedStage(WatermarkedStage):
 
     def _window_result(self, end_us: int, key: bytes, value: bytes) -> tuple[str, bytes]:
         """Return the id and the payload of a window's result."""
-        start_us, encoding = end_us - self.window.size_us, self._value_encoding
+        start_us = end_us - self.window.size_us
+        encoding = self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
         id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
@@ -667,6 +688,10 @@ class _StatefulServer:
 
 
 def _is_refusal(ending: Ending) -> bool:
+    """Whether a `KeyedServer` has refused a timed request.
+
+    Released servers report this as a plain BAD_REQUEST, so only the text tells it from other errors.
+    """
     return isinstance(ending, PalmError) and NEEDS_NAMED_JOB in str(ending)
 
 
@@ -730,7 +755,8 @@ def next_events(events: Events, results: Results) -> Events:
     If an event has several results, their ids are the event's id followed by `#0`, `#1` and so on.
     """
     origins: Indexes = range(len(events))
-    ids, payloads = events.ids, list[Any](results)
+    ids = events.ids
+    payloads = list[Any](results)
     if set(map(type, results)) != {bytes}:
         groups = list(map(results_of, results))
         origins = [index for index, group in enumerate(groups) for _ in group]
@@ -741,8 +767,10 @@ def next_events(events: Events, results: Results) -> Events:
         ]
         payloads = list(chain.from_iterable(groups))
     next_events = Events()
-    sequences, records = pick(events.sequences, origins), pick(events.records, origins)
-    ranks, origins_us = pick(events.ranks, origins), pick(events.origins_us, origins)
+    sequences = pick(events.sequences, origins)
+    records = pick(events.records, origins)
+    ranks = pick(events.ranks, origins)
+    origins_us = pick(events.origins_us, origins)
     next_events.add(sequences, ids, payloads, records, ranks=ranks, origins_us=origins_us)
     return next_events
 

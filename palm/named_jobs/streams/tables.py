@@ -156,7 +156,8 @@ def _numbered_rows(size: int) -> str:
 
 def _groups(ends: list[int], *binary_columns: list[bytes]) -> Iterable[tuple[int, list[object]]]:
     """Split rows into groups for one statement each, and yield each group's size and parameters."""
-    start, width = 0, 1 + len(binary_columns)
+    start = 0
+    width = 1 + len(binary_columns)
     while start < len(ends):
         # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
         size = min(ROWS_PER_STATEMENT, 1 << (len(ends) - start).bit_length() - 1)

@@ -1,5 +1,9 @@
 """The client's side of a `TimedServer`: gives each event its place in the agenda, and advances the watermark.
 
+The *agenda* is a table in the journal with the events and timers that have yet to run, sorted by time. The *watermark*
+is the time up to which all events are taken to have arrived. Each partition of the source has its own, and the stage
+uses the `combined` one. The entries that it has passed are *released*, and run in *pages*, with one commit for each.
+
 `EventTimeStage` is for a server with a `time` method, and `ClockStage` for one without. Both leave the running of
 events and timers to `PageRunner`. See docs/internals/timers.md.
 """
@@ -61,7 +65,7 @@ class TimedStage(WatermarkedStage):
         self._pages = PageRunner(job, index, self._agenda, sends_singly=description.applies_singly or job.has_deadline)
         self._page_rows = 0
         """How many rows of the agenda the last call of `release` asked for."""
-        self._pages.convert_keyed_states(self._watermarks.combined, self._save_watermarks())
+        self._pages.convert_keyed_states(self._watermarks.combined, self._build_watermark_write())
 
     @property
     def is_behind(self) -> bool:
@@ -88,7 +92,7 @@ class TimedStage(WatermarkedStage):
         """Release every event and timer, because the source is finished."""
         self._summary.has_ended = True
         self._pages.is_behind = True
-        self._job.outcome_queue.record(Progress(write=self._save_watermarks()))
+        self._job.outcome_queue.record(Progress(write=self._build_watermark_write()))
 
     def holds_events(self) -> bool:
         # Without `on_due`, timers only delete states.
@@ -101,6 +105,7 @@ class TimedStage(WatermarkedStage):
         return self._summary.newest_us
 
     def _run_page(self, new: list[Entry], limit: float, changes: Changes, batch: Events | None = None) -> Events:
+        """Add the `new` entries to the agenda, run a page of released entries, and return their results."""
         watermarks = self._watermarks
         until_us = END_OF_TIME if self._summary.has_ended else watermarks.combined
         results = self._pages.run(new, (until_us, self.released_order), limit, changes, batch)
@@ -108,7 +113,7 @@ class TimedStage(WatermarkedStage):
             return Events()
         if self._summary.has_ended:  # a retry runs at the watermark, and must not go back in time
             watermarks.combined = max(watermarks.combined, self._summary.newest_us, self._pages.last_timer_us)
-        changes.writes.append(self._save_watermarks())
+        changes.writes.append(self._build_watermark_write())
         return results
 
     def _drift_to(self, watermark_us: int) -> None:
@@ -123,8 +128,9 @@ class TimedStage(WatermarkedStage):
     def _on_reset(self, reset_to: int) -> None:
         self._summary.newest_us = min(self._summary.newest_us, reset_to)
 
-    def _save_watermarks(self) -> Write:
-        return Changes([super()._save_watermarks(), self._agenda.save_summary()]).write
+    def _build_watermark_write(self) -> Write:
+        """Return a write that stores the watermarks and the agenda's summary. The caller must add it to a commit."""
+        return Changes([super()._build_watermark_write(), self._agenda.build_summary_write()]).write
 
 
 class EventTimeStage(TimedStage):
@@ -158,7 +164,8 @@ class EventTimeStage(TimedStage):
             changes.writes += self.earlier.note_results(events, indexes)
         entries = self._admit(events, indexes)
         self._watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
-        # With `processed=-1`, no partition is idle. A decision by the clock must be committed before it takes effect.
+        # Whether a partition is idle depends on the clock, so a restart could decide otherwise. `advance` commits such
+        # a decision before it takes effect. Here, `processed=-1` keeps partitions from becoming idle.
         status = self._job.source_status
         self._watermarks.combined = self._reachable(status.partitions, processed=-1, now=status.confirmed_until())
         return self._run_page(entries, max(self._page_rows, len(events) + 1), changes)
@@ -172,10 +179,11 @@ class EventTimeStage(TimedStage):
         summary = self._summary
         retrying = self._job.open_messages.retrying
         times_us = pick(events.times_us, indexes)
-        clock_limit_us, may_advance = self._horizon.judge(times_us, watermarks.highest, time.time())
+        # A time far in the future, such as one in milliseconds, would advance the watermark and make all others late.
+        latest_us, may_advance_watermark = self._horizon.future_limit(times_us, watermarks.highest, time.time())
         entries = []
         for index, id, time_us in zip(indexes, events.ids_at(indexes), times_us, strict=True):
-            if time_us > clock_limit_us and time_us > watermarks.highest + self._ahead_us:
+            if time_us > latest_us and time_us > watermarks.highest + self._ahead_us:
                 events.errors[index] = self._future_error(id, time_us)
                 continue
             record = events.records[index]
@@ -197,14 +205,18 @@ class EventTimeStage(TimedStage):
 
             if time_us > summary.newest_us:
                 summary.newest_us = time_us
-            if may_advance and time_us - self._late_us > own_watermark:
+            if may_advance_watermark and time_us - self._late_us > own_watermark:
                 by_partition[partition] = time_us - self._late_us
             entries.append(Entry(time_us, order, events.keys[index], id, events.payloads[index], record, sequence))
         return entries
 
     def follow_clock(self, has_backlog: bool) -> None:
         """If the stage is idle, move the watermark to the newest event, and from there at the speed of the clock."""
-        if self.idle_s is None or self._files or has_backlog or self.awaits_unread_records:
+        if self._file_source:
+            # Files are never idle: a pause only means that reading is slow, and the unread rows must not become late.
+            # After the last row, `close_all` releases everything.
+            return
+        if self.idle_s is None or has_backlog or self.awaits_unread_records:
             return
         idle_for_s = self.silent_s() - self.idle_s
         if idle_for_s < 0 or self._summary.newest_us == NO_WATERMARK:

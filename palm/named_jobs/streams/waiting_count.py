@@ -33,7 +33,8 @@ class WaitingCount:
     """The count that the owner of a job keeps for the timed stage at `index`."""
 
     def __init__(self, job: int, index: int, tx: Transaction) -> None:
-        self._table, self._index = StateTable(job, RecordKind.WAITING_EVENTS), index
+        self._table = StateTable(job, RecordKind.WAITING_EVENTS)
+        self._index = index
         [(self._owner,)] = tx.execute("SELECT owner FROM palm_jobs WHERE id = ?", [job])
         query = f"SELECT count(*) {_AGENDA_ROWS} AND length(value) > 0"
         with journal_timeout(inf):  # a job must be able to start with an agenda of any size
