@@ -60,6 +60,7 @@ async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
 
 
 def _find_job(observation: Observation, job_id: str) -> RunningJob:
+    """Find the job that a user has named as `CLIENT/NUMBER`. The text is split because `CLIENT` may be a prefix."""
     client, _, number = job_id.partition("/")
     matches = [
         running

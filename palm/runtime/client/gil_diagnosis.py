@@ -54,7 +54,8 @@ class GilDiagnosis:
         """
         if not self._blocked or not isinstance(payload, DeadLetterPayload):
             return payload
-        # The evidence may come from a leader, of any release. It lists the instances only in its text.
+        # The failure may come from a leader of an earlier release, and no field on the wire lists the lost instances.
+        # They have to be read from the end of its text.
         failure = payload.failure if isinstance(payload.failure, Failure) else decode_failure(payload.failure)
         peers = failure.text.rpartition(": ")[2].split(", ")
         if failure.kind != "WorkerLost" or 2 * sum(peer in self._blocked for peer in peers) <= len(peers):

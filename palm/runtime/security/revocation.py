@@ -57,7 +57,7 @@ async def _remove_roles(calls: Calls, cluster: str, user: str) -> list[str] | No
     try:
         roles = (await calls.send(wire.USER_GET, wire.AuthUserGetRequest(name=user))).roles
     except AuthRefused as error:
-        if "user name not found" in str(error):
+        if "user name not found" in str(error):  # etcd has no status code of its own for this
             return None
         raise
     removed = [role for role in roles if await _gives_access(calls, role, cluster_prefix(cluster).encode())]

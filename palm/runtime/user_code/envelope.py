@@ -244,7 +244,7 @@ class _AllOf(Struct):
             invocation.report_progress(fence, stage, value)
 
     def is_requested(self, index: int) -> bool:
-        return all(one.is_requested(own) or one.is_cancelled(own) for one, own in self._messages())
+        return all(invocation.is_requested(own) or invocation.is_cancelled(own) for invocation, own in self._messages())
 
     def mark_seen(self, index: int) -> None:
         for invocation, own_index in self._messages():
@@ -297,7 +297,9 @@ class Envelope:
         sequence, part, metadata = self.sequence, self.part, metadata_of(self._work.batch, self._index)
         message_id = metadata.id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
         if metadata.part is not None:
-            message_id = message_id.rpartition("#")[0]
+            # A task's dispatcher has appended this position to the id, and `part` has it too. Released dispatchers and
+            # servers rely on that format, and no field on the wire has the bare id.
+            message_id = message_id.removesuffix(f"#{metadata.part}")
         return f"{message_id}#{'.'.join(map(str, part))}" if part else message_id
 
     @property
