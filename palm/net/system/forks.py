@@ -97,10 +97,8 @@ def _exit_code(failure: Failure) -> int:
     if failure.kind != "SystemExit":
         sys.stderr.write(failure.remote_traceback)
         return 1
-    if failure.text.removeprefix("-").isdecimal():
-        return int(failure.text) & 0xFF
-    if failure.text in ("", "None"):
-        return 0
+    if failure.exit_code is not None:
+        return failure.exit_code & 0xFF
     sys.stderr.write(f"{failure.text}\n")
     return 1
 
