@@ -12,9 +12,9 @@ connection, or reported to an instance that exits before the next poll. Beyond 2
 gateway, routes appear as `(other)`. A route's label is cut at 300 characters.
 
 In the function metrics, a message that runs twice counts twice, and each message of a batch counts the whole batch's
-time. Messages that wait in their sender count as backlog instead of queue time. A direct job's split counts as one
-message of `_split`, and its wait behind other splits as queue time. For a Django task, `function` is its dotted name.
-Each bucket of `palm_message_seconds` is twice as wide as the last.
+time. Messages that wait in their sender count as backlog instead of queue time. A direct job's rows count under their
+function's name, and its splits are not counted. For a Django task, `function` is its dotted name. Each bucket of
+`palm_message_seconds` is twice as wide as the last.
 
 ### The backlog
 
