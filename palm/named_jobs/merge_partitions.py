@@ -38,15 +38,16 @@ class FeedPartitions:
             unread |= self._partitions_in(ready) & self._states.keys()
         return unread
 
-    def update(self, now: CaughtUp, live_at: float) -> PartitionStates:
-        """Return the current states. `now` is the state of a partition that has just reached its end, and `live_at` the
-        monotonic time at which another source of the merge that may be endless has last delivered records.
+    def update(self, newly_caught_up: CaughtUp, live_at: float) -> PartitionStates:
+        """Return the current states. `newly_caught_up` is the state of a partition that has just reached its end, and
+        `live_at` the monotonic time at which another source of the merge that may be endless has last delivered
+        records.
         """
         if self._feed.taken.is_finished:
-            self._note_finish(now)
+            self._note_finish(newly_caught_up)
             return dict(self._states)
         if self._taken is not None:
-            self._note_batch(self._taken, now)
+            self._note_batch(self._taken, newly_caught_up)
             self._taken = None
         waiting_since = self._feed.waiting_since()  # before `unread`, which sees the batch that ends the wait
         states = self._states | dict.fromkeys(self.unread())
@@ -55,10 +56,10 @@ class FeedPartitions:
 
         if self._whole_source not in states:
             # Like a Kafka broker, a source with partitions must confirm their ends, whatever the stage's `idle`.
-            return states if now.since - waiting_since >= MAX_STALL_S else dict.fromkeys(states)
+            return states if newly_caught_up.since - waiting_since >= MAX_STALL_S else dict.fromkeys(states)
         state = states[self._whole_source]
         if state is not None:
-            cutoff = self._overdue_cutoff(waiting_since, now.since, live_at)
+            cutoff = self._overdue_cutoff(waiting_since, newly_caught_up.since, live_at)
             states[self._whole_source] = state._replace(is_presumed=True, overdue_cutoff=cutoff)
         return states
 
@@ -71,14 +72,14 @@ class FeedPartitions:
             return cutoff  # a filter may drop all of its records, which only the stage can tell
         return -inf  # the silence before a stall does not shorten the wait
 
-    def _note_finish(self, now: CaughtUp) -> None:
+    def _note_finish(self, newly_caught_up: CaughtUp) -> None:
         for partition, state in self._states.items():
             if state is None or state.since != -inf:
-                self._states[partition] = now._replace(since=-inf)
+                self._states[partition] = newly_caught_up._replace(since=-inf)
 
-    def _note_batch(self, batch: RecordBatch, now: CaughtUp) -> None:
+    def _note_batch(self, batch: RecordBatch, newly_caught_up: CaughtUp) -> None:
         ends = {(self._feed.name, partition): is_at_end for partition, is_at_end in self._ends_in(batch).items()}
-        changed = states_after(ends, self._partitions_in(batch), self._states, now)
+        changed = states_after(ends, self._partitions_in(batch), self._states, newly_caught_up)
         if self._whole_source not in changed:  # the source has turned out to have partitions
             self._states.pop(self._whole_source, None)
         self._states |= changed

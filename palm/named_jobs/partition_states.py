@@ -18,7 +18,7 @@ def reported_ends(batch: RecordBatch) -> dict[Any, bool]:
 
 
 def states_after(
-    ends: Mapping[Any, bool], active: Collection[Any], known: PartitionStates, now: CaughtUp
+    ends: Mapping[Any, bool], active: Collection[Any], known: PartitionStates, newly_caught_up: CaughtUp
 ) -> PartitionStates:
     """Return the states of the partitions in `ends` after a batch that had records of the `active` ones."""
     states: PartitionStates = {}
@@ -26,7 +26,7 @@ def states_after(
         if not is_at_end:
             states[partition] = None
         elif partition in active:
-            states[partition] = now
+            states[partition] = newly_caught_up
         else:  # its silence continues
-            states[partition] = known.get(partition) or now
+            states[partition] = known.get(partition) or newly_caught_up
     return states

@@ -248,16 +248,16 @@ class Reader:
         return True
 
     def _note_partitions(self, batch: RecordBatch) -> None:
-        now = CaughtUp(self._next_sequence, time.monotonic())
+        newly_caught_up = CaughtUp(self._next_sequence, time.monotonic())
         if isinstance(self._source, Merge):
-            partitions = self._source.partitions(now)
+            partitions = self._source.partitions(newly_caught_up)
         else:
             known = self._source_status.partitions
             active = {record.partition for record in batch.records.values()}
-            partitions = known | states_after(reported_ends(batch), active, known, now)
+            partitions = known | states_after(reported_ends(batch), active, known, newly_caught_up)
         self._source_status.partitions = partitions
         can_stall = bool(partitions) and (self._read_timer.polls or isinstance(self._source, Merge))
-        self._source_status.partitions_expire_at = now.since + STALL_S if can_stall else inf
+        self._source_status.partitions_expire_at = newly_caught_up.since + STALL_S if can_stall else inf
 
     def _without_duplicates(self, batch: RecordBatch) -> RecordBatch:
         ids = batch.ids or ()

@@ -8,7 +8,6 @@ journal's database did, and then no sink has the result.
 from __future__ import annotations
 
 import time
-from operator import itemgetter
 from typing import Sequence
 
 import msgspec
@@ -67,8 +66,14 @@ def save_failed_results(tx: Transaction, job: int, errors: Sequence[tuple[str, P
 
 def save_emitted(tx: Transaction, job: int, number: int, emitted: Sequence[tuple[str, bytes | PalmError]]) -> None:
     """Store results and errors that belong to no message in one row, as triples of an id, a value and `is_error`."""
-    entries = [(id, pack_error(one), True) if isinstance(one, PalmError) else (id, one, False) for id, one in emitted]
-    failures = sum(map(itemgetter(2), entries))
+    entries = []
+    failures = 0
+    for id, ending in emitted:
+        if isinstance(ending, PalmError):
+            entries.append((id, pack_error(ending), True))
+            failures += 1
+        else:
+            entries.append((id, ending, False))
     tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", [job, number, time.time(), failures, pack(entries)])
 
 

@@ -323,12 +323,12 @@ def _converter(arrow_type: ArrowType) -> Callable[[Any], Any]:
 def _nested_converter(arrow_type: ArrowType) -> Callable[[Any], Any]:
     if pyarrow.types.is_map(arrow_type):
         key, item = int if pyarrow.types.is_integer(arrow_type.key_type) else str, _converter(arrow_type.item_type)
-        return lambda value: [(key(name), item(one)) for name, one in _checked(value, dict).items()]
+        return lambda value: [(key(name), item(member)) for name, member in _checked(value, dict).items()]
     if pyarrow.types.is_list(arrow_type):
         item = _converter(arrow_type.value_type)
         return lambda value: list(map(item, _checked(value, list)))
     fields = {field.name: _converter(field.type) for field in arrow_type}
-    return lambda value: {name: fields[name](one) for name, one in _checked(value, dict).items()}
+    return lambda value: {name: fields[name](member) for name, member in _checked(value, dict).items()}
 
 
 def _scalar_converter(arrow_type: ArrowType) -> Callable[[Any], Any]:

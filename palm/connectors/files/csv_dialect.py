@@ -56,12 +56,15 @@ def detect_delimiter(
     scores = {delimiter: score(delimiter) for delimiter in tables}
     has_one_column = all(set(map(len, rows[1:])) == {1} for rows in tables.values())
     scores = {
-        one: found
-        for one, found in scores.items()
-        if len(tables[one][0]) > 1 or one == "," and (found[0] or has_one_column)
+        delimiter: found
+        for delimiter, found in scores.items()
+        if len(tables[delimiter][0]) > 1 or delimiter == "," and (found[0] or has_one_column)
     }
     if not scores:  # the first row is the only column's name, or a title, which the reader of the header reports
-        return next((one for one, rows in tables.items() if not columns and is_title(rows[0], rows[1:])), ",")
+        for delimiter, rows in tables.items():
+            if not columns and is_title(rows[0], rows[1:]):
+                return delimiter
+        return ","
     best = [delimiter for delimiter in scores if scores[delimiter] == max(scores.values())]
     if len(best) > 1:
         problem = f"can be split at {' or '.join(map(repr, best))}"

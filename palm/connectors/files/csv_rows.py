@@ -232,7 +232,9 @@ class CsvRows:
                 )
         explicit = {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
         fields = [explicit.get(name) or hinted.get(name) or Field(None) for name in self._columns]
-        self.types: dict[str, ColumnType] = {name: one.type for name, one in zip(self._columns, fields, strict=True)}
+        self.types: dict[str, ColumnType] = {
+            name: field.type for name, field in zip(self._columns, fields, strict=True)
+        }
         self._fields = fields
         self._parsers = {
             index: CellParser(
@@ -294,7 +296,7 @@ class CsvRows:
             if (kind := kind_of(self.types[columns[index]])) in classes
             and self._options.types.get(columns[index]) in (None, classes[kind])
         }
-        others = [(index, one.parse) for index, one in self._parsers.items() if index not in plain]
+        others = [(index, parser.parse) for index, parser in self._parsers.items() if index not in plain]
         others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
         has_nullable_text = len(plain) + len(others) < len(self._parsers)
         nulls = set(map(str.strip, self._options.nulls))

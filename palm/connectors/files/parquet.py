@@ -166,7 +166,9 @@ def _open_exactly(file: BinaryIO) -> Any:
         return in_ns
     in_us = open_as(coerce_int96_timestamp_unit="us")
     overflows = has_nanoseconds = False
-    for batches in zip(*(one.iter_batches(columns=paths, use_threads=False) for one in (in_ns, in_us)), strict=True):
+    for batches in zip(
+        *(reader.iter_batches(columns=paths, use_threads=False) for reader in (in_ns, in_us)), strict=True
+    ):
         for ns, us in zip(*(_timestamps_in(batch.columns) for batch in batches), strict=True):
             overflows |= ns // 1000 != us
             has_nanoseconds |= (ns - us * 1000) % 2**64 != 0

@@ -51,7 +51,7 @@ def encode_lines(output: Output, format: Format) -> bytes:
             return _encode_with_tables(output, format)
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
     if format != "parquet" and (foreign := foreign_columns(output.types)):
-        columns = {name: (one, None) for name, one in foreign.items()}
+        columns = {name: (column_type, None) for name, column_type in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
     text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
     if b"\r" in text or b"\t" in text or b"\n" in text:
@@ -83,7 +83,7 @@ def tables_of(output: Output, *, are_own: bool = False) -> list[Any]:
 def foreign_columns(types: ColumnType) -> dict[str, ColumnType]:
     """Return the columns that the source or a function encodes in its own way, and that sinks must rewrite."""
     columns = types.items() if isinstance(types, dict) else ()
-    return {name: one for name, one in columns if scalars_in(one) & _FOREIGN_ENCODINGS}
+    return {name: column_type for name, column_type in columns if scalars_in(column_type) & _FOREIGN_ENCODINGS}
 
 
 def _as_json(payload: bytes, form: StringForm, format: Format) -> bytes:

@@ -68,7 +68,10 @@ class KafkaSink:
         """Send the results to the topic, and wait until the brokers have acknowledged them."""
         from palm.connectors.files.writers import foreign_columns  # imported late: that package imports this one
 
-        self._recoded = {name: (one, _with_marked_bytes(one)) for name, one in foreign_columns(output.types).items()}
+        self._recoded = {
+            name: (column_type, _with_marked_bytes(column_type))
+            for name, column_type in foreign_columns(output.types).items()
+        }
         records = {id: self._record_of(id, payload, output.form) for id, payload in output}
         for record in records.values():
             if record.size_bytes > self._limit_bytes:
