@@ -10,6 +10,7 @@ primary key that is never reused.
 
 from __future__ import annotations
 
+import re
 from typing import Mapping, Sequence
 
 from palm.errors import JournalError
@@ -493,6 +494,9 @@ FIND_JOURNAL = {
     "ORDER BY array_position(current_schemas(false), schemaname) LIMIT 1) AS first",
 }
 _MIGRATION_LOCK = int.from_bytes(b"palm")
+_CREATE_TABLE = re.compile(r"CREATE TABLE (?P<table>\w+) ")
+_ADD_COLUMN = re.compile(r"ALTER TABLE (?P<table>\w+) ADD COLUMN (?P<column>.+)")
+_END_OF_COLUMNS = re.compile(r",\s+(PRIMARY KEY|FOREIGN KEY|UNIQUE) \(|\)$")
 
 
 def is_current(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> bool:
@@ -527,9 +531,36 @@ def migrate(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Mi
     if version == 0:
         tx.execute("CREATE TABLE palm_schema (version INTEGER NOT NULL)")
         tx.execute("INSERT INTO palm_schema VALUES (0)")
+    if version == 0 and dialect == "sqlite":
+        statements = _with_complete_tables(statements)
     for statement in statements:
         tx.execute(statement)
     tx.execute("UPDATE palm_schema SET version = ?, additions = ?", [len(migrations), max(additions, len(ADDITIONS))])
+
+
+def _with_complete_tables(statements: list[str]) -> list[str]:
+    """Move each `ADD COLUMN` into the statement that creates its table, if that is among the statements.
+
+    SQLite parses the whole schema again after each `ALTER TABLE`, which would be most of the cost of a new journal.
+    """
+    merged: list[str] = []
+    index_by_table: dict[str, int] = {}
+    for statement in statements:
+        if creation := _CREATE_TABLE.match(statement):
+            index_by_table[creation["table"]] = len(merged)
+        addition = _ADD_COLUMN.fullmatch(statement)
+        if addition and addition["table"] in index_by_table:
+            index = index_by_table[addition["table"]]
+            merged[index] = _with_column(merged[index], addition["column"])
+        else:
+            merged.append(statement)
+    return merged
+
+
+def _with_column(create_table: str, column: str) -> str:
+    end = _END_OF_COLUMNS.search(create_table)
+    assert end is not None, "the statement ends with a parenthesis"
+    return f"{create_table[: end.start()]}, {column}{create_table[end.start() :]}"
 
 
 def _version(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> tuple[int, int]:
