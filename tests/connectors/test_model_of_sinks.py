@@ -47,7 +47,7 @@ class Process:
         self.journal, self.url, self.dialect = journal, journal.url, journal.dialect
         self.steps_left: int | None = None
         patch.setattr(os, "fsync", lambda descriptor: None)
-        for owner, name in (Location, "rename"), (os, "remove"):
+        for owner, name in (Location, "rename_without_sync"), (os, "remove"):
             patch.setattr(owner, name, self._as_step(getattr(owner, name)))
 
     def _as_step(self, function: Callable) -> Callable:

@@ -248,7 +248,7 @@ def test_a_crash_at_any_step_leaves_the_old_file_or_the_complete_new_one(tmp_pat
             return step
 
         with pytest.MonkeyPatch.context() as patch:
-            for owner, name in ((Location, "rename"), (os, "remove"), (FileSink, "_record_merge")):
+            for owner, name in ((Location, "rename_without_sync"), (os, "remove"), (FileSink, "_record_merge")):
                 patch.setattr(owner, name, crashing(getattr(owner, name)))
             patch.setattr(os, "fsync", lambda descriptor: None)
             work = [outputs[0], outputs[1], None, None, outputs[2], None]

@@ -55,18 +55,20 @@ def job(sim):
 
 def test_every_file_is_on_disk_before_it_is_published(sim, job, monkeypatch):
     synced = set()
-    rename = Location.rename
+    rename = Location.rename_without_sync
 
     def rename_if_synced(location, old, new):
         assert not old.endswith(".attempt") or {old, os.path.dirname(old)} <= synced
         rename(location, old, new)
+        synced.discard(os.path.dirname(new))
 
     monkeypatch.setattr(Location, "sync", lambda location, name: synced.add(name))
-    monkeypatch.setattr(Location, "rename", rename_if_synced)
+    monkeypatch.setattr(Location, "rename_without_sync", rename_if_synced)
     sim.serve(Shop, name="shop", allow_files=[sim.folder])
     job()
     assert len(rows_in(sim.folder / "out")) == 20
     assert any(name.endswith(".attempt") for name in synced)
+    assert "" in synced, "the folder is synced after its last new name"
 
 
 # -- permissions -------------------------------------------------------------------------------------------------------

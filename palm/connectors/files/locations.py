@@ -317,6 +317,11 @@ class Location:
             raise
 
     def rename(self, old: str, new: str) -> None:
+        self.rename_without_sync(old, new)
+        self.sync(posixpath.dirname(new))
+
+    def rename_without_sync(self, old: str, new: str) -> None:
+        """Like `rename`, but the new name is on disk only after a `sync` of its directory."""
         from fsspec import AbstractFileSystem
 
         self._make_parent(new)
@@ -331,7 +336,6 @@ class Location:
             self.fs.rm_file(self.root + old)
         else:
             self.fs.mv(self.root + old, self.root + new)
-        self.sync(posixpath.dirname(new))
 
     def names_in(self, directory: str) -> list[str]:
         return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))

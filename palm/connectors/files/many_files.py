@@ -21,7 +21,7 @@ def rename_all(location: Location, names: Mapping[str, str]) -> list[str]:
 
     def rename(old: str) -> bool:
         try:
-            location.rename(old, names[old])
+            location.rename_without_sync(old, names[old])
         except FileNotFoundError:
             if location.exists(old):
                 raise
@@ -29,6 +29,7 @@ def rename_all(location: Location, names: Mapping[str, str]) -> list[str]:
         return True
 
     are_renamed = for_each(location, rename, list(names))
+    _sync_directories_of(location, names.values())  # an earlier call may have failed before this step
     return [old for old, is_renamed in zip(names, are_renamed, strict=True) if not is_renamed]
 
 
@@ -40,13 +41,13 @@ def remove_all(location: Location, names: Sequence[str]) -> None:
             location.fs.rm_file(location.root + name)
 
     for_each(location, remove, names)
-    for directory in dict.fromkeys(map(posixpath.dirname, names)) if location.is_local else ():
+    _sync_directories_of(location, names)
+
+
+def _sync_directories_of(location: Location, names: Iterable[str]) -> None:
+    for directory in dict.fromkeys(map(posixpath.dirname, names)):
         with suppress(FileNotFoundError):
-            descriptor = os.open(location.root + directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            location.sync(directory)
 
 
 def remove_empty_directories(location: Location, directories: Iterable[str]) -> None:
