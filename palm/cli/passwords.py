@@ -17,8 +17,8 @@ from palm.core.text.printable import one_line
 
 _IN_TEXT = re.compile(r"""(?<=\w)(://[^\s/?#:"\[]*:)[^\s/?#"]+(?=@)""")
 
-_ENDPOINT = re.compile(r"(?:^|,)(?:--[\w-]+=)?(?:\w+://)?([\w.@-]+:)(?!/)(.+?)(@)[\w.-]+:\d+(?=[,/]|$)", re.DOTALL)
-_URL = re.compile(r"""^(?:--[\w-]+=)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
+_ENDPOINT = re.compile(r"(?:^|,)(?:[\w.=-]+=)?(?:\w+://)?([\w.@-]+:)(?!/)(.+?)(@)[\w.-]+:\d+(?=[,/]|$)", re.DOTALL)
+_URL = re.compile(r"""^(?:[^:]*=)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
 """The password reaches to the last `@`, because it may have an unescaped one. A web address with a port has none."""
 _PARAMETER = re.compile(r"(password\s*=\s*)('(?:[^'\\]|\\.)*'|[^\s&]+)()", re.IGNORECASE)
 
@@ -44,6 +44,8 @@ def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
     variables = [value for name, value in os.environ.items() if name.startswith("PALM_")]
     for value in arguments + variables:
         in_addresses = _ENDPOINT.findall(value) or _URL.findall(value)
+        if not in_addresses:  # a URL may be one word of a command, or a string in JSON
+            in_addresses = [found for word in value.replace('"', " ").split() for found in _URL.findall(word)]
         yield from map(_Secret._make, in_addresses + _PARAMETER.findall(value))
     if password := os.environ.get("PALM_ETCD_PASSWORD"):
         yield from (_Secret(":", password, "@"), _Secret("password=", password, ""))

@@ -179,6 +179,30 @@ def test_given_password_is_hidden_only_in_its_context(source: str, text: str, mo
     assert hidden.count("hunter2") == 1 and hidden.endswith(" for hunter2") and "***" in hidden
 
 
+@pytest.mark.parametrize("name", ["DB=", "--env=DB=", "db.url="])
+@pytest.mark.parametrize("text", CONNECTION_STRINGS)
+def test_password_is_hidden_in_the_value_of_an_assignment(name: str, text: str) -> None:
+    hidden = hide_passwords(name + text, [name + text])
+    assert "hunter2" not in hidden and hidden == name + hide_passwords(text, [text])
+
+
+@pytest.mark.parametrize("argument", ['{"db":"URL","mail":"bob@example.com"}', "psql URL", "size=1,db=URL"])
+def test_password_is_hidden_inside_a_longer_argument(argument: str) -> None:
+    text = argument.replace("URL", "postgresql://shop:a/b@127.0.0.1")
+    assert hide_passwords(text, [text]) == text.replace("a/b", "***")
+
+
+def test_roles_are_applied_without_the_variable_that_etcdctl_warns_about(tmp_path: Path, monkeypatch, capfd) -> None:
+    """etcdctl 3.6 warns about `ETCDCTL_API` in every command. A script takes its place here."""
+    etcdctl = tmp_path / "etcdctl"
+    etcdctl.write_text('#!/bin/sh\necho "${ETCDCTL_API-unset}" >&2\n')
+    etcdctl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("ETCDCTL_API", "3")
+    assert main(["secure", "roles", "--server", "shop", "--apply"]) == 0
+    assert set(capfd.readouterr().err.splitlines()) == {"unset"}
+
+
 def test_other_passwords_are_hidden_only_in_a_url() -> None:
     text = "root:one@10.0.0.1:2379 and amqp://shop:{}@10.0.0.2/orders"
     assert hide_passwords(text.format("two")) == text.format("***")
