@@ -79,6 +79,13 @@ def test_misses_die_down(seed: int) -> None:
     assert sum(misses) <= 1.5 * INSTANCES * KEYS_EACH and sum(misses[200:]) <= 2, (load_s, callers, sum(misses))
 
 
+def test_key_that_a_client_uses_twice_by_chance_is_loaded_once() -> None:
+    with models(1, seed=5) as (sim, shares):
+        keys = Random(5).choices([key for share in shares for key in share[:4]], k=400)
+        ends = run_callers(sim, keys, clients=16, callers=16, seconds=0.05)
+    assert sum(is_miss for _, is_miss in ends) == len(set(keys))
+
+
 @pytest.mark.parametrize(
     ("load_s", "hot_keys", "clients", "callers"),
     [
