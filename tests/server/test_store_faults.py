@@ -92,3 +92,16 @@ def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None
 def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
     """This holds even if every instance crashes and disks are full."""
     assert_linearizable(faults, seed, durable=True)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_store_pauses_for_about_five_seconds_after_its_leader_is_killed(seed: int) -> None:
+    with simulate(store_servers.Plain, name="kv", instances=3, seed=seed) as sim:
+        store = sim.client().store("kv")
+        store.put("key", b"value")
+        sim.run(2 + seed)
+        [leader] = [name for name in INSTANCES if sim.instance(name).serving.election.is_leader]
+        killed_at = sim.now
+        sim.crash(leader)
+        assert store.get("key") == b"value"
+        assert 2.5 <= sim.now - killed_at <= 6  # the rest of a lease of 5 s, which is renewed every 2.5 s
