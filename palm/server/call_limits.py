@@ -95,6 +95,7 @@ class CallLimit(Struct):
     def _cancel_generator(self, waiters: Waiters | None) -> NoReturn:
         """End a loop that catches every error. Its calls are refused, so it would spin forever."""
         self.work.is_idle_cancelled = True
+        self.work.calls_of(self.index).gave_up_at = self.began_at  # the loop has used up the time for clean-up
         function = None if waiters is None else waiters.function
         if function is not None and function is not asyncio.current_task():
             function.cancel()  # `gather` may swallow the error of this task

@@ -91,6 +91,11 @@ class Front(palm.RegisteredServer):
     async def owns(self, how: str) -> None:
         await PRIVATE_WAITS[how](self.load([50]))
 
+    def polls(self, count: int) -> None:
+        for _ in range(count):
+            self.call("back.sleeps", 25)
+            note("polled")
+
     async def works_beside(self, _: bytes) -> None:
         self.loading = asyncio.create_task(self.load([36]))
         await asyncio.sleep(34)
@@ -157,6 +162,7 @@ class Front(palm.RegisteredServer):
                         await asyncio.sleep(1)
             note("kept polling")
         finally:
+            await self.acall("back.sleeps", 1)
             note("ended")
 
     async def ignores_cancellation(self, _: str) -> AsyncIterator[str]:
@@ -176,6 +182,7 @@ class Front(palm.RegisteredServer):
                     self.call("back.sleeps", 8)
             note("kept polling")
         finally:
+            self.call("back.sleeps", 1)
             note("ended")
 
     async def starts_a_load(self, _: bool) -> AsyncIterator[str]:
@@ -273,12 +280,12 @@ def test_abandoned_generator_cleans_up_without_an_exception(function: str, how: 
 @pytest.mark.parametrize(
     ("function", "how"), [*(("ignores_errors", how) for how in POLLS), ("ignores_errors_plainly", "")]
 )
-def test_abandoned_generator_that_ignores_errors_ends(function: str, how: str) -> None:
+def test_abandoned_generator_that_ignores_errors_ends_and_cleans_up(function: str, how: str) -> None:
     assert list(times_of(lambda client: leave(client.stream(f"front.{function}", how)), 55)) == ["ended"]
 
 
 def test_abandoned_generator_that_ignores_cancellation_does_not_block_other_functions() -> None:
-    times = times_of(lambda client: leave(client.stream("front.ignores_cancellation", "")), 55)
+    times = times_of(lambda client: leave(client.stream("front.ignores_cancellation", "")), 65)
     assert list(times) == ["shared the loop"]
 
 
@@ -295,3 +302,14 @@ def test_generator_that_is_not_cancellable_keeps_polling() -> None:
 def test_generator_of_a_cancelled_job_keeps_polling() -> None:
     times = times_of(lambda client: asyncio.wait_for(anext(client.map([False], "front.follows")), 1), 49)
     assert times["polled"] == [12, 24, 36, 48]
+
+
+@pytest.mark.parametrize(("function", "payload", "polls"), [("follows", False, 4), ("polls", 5, 5)])
+def test_task_keeps_polling_after_its_caller_has_stopped_waiting(function: str, payload: int, polls: int) -> None:
+    """The plain function also runs for over 30 s beyond a call's default timeout."""
+
+    async def give_up(client) -> None:
+        task = await client.enqueue(f"front.{function}", payload)
+        await task.result(timeout=1)
+
+    assert len(times_of(give_up, 127)["polled"]) == polls

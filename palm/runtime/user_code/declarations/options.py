@@ -213,7 +213,8 @@ def function(
     call in progress may then finish, the next one raises, and clean-up calls, such as those in `finally`, get ten
     seconds. Background tasks that it is not waiting for continue. An asynchronous generator is also cancelled after
     five seconds in total in which it has not waited for a call of its own. Any generator that catches the errors and
-    keeps calling gets `asyncio.CancelledError`.
+    keeps calling uses up those ten seconds. After three more refused calls it gets `asyncio.CancelledError`, and ten
+    last seconds to clean up.
 
     The limits of 30 s end when the function returns. They do not apply to jobs, tasks or store operations, or with
     `cancellable=False`.
