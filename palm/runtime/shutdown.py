@@ -134,6 +134,8 @@ class Shutdown:
                 f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
             )
         is_idle = self._is_idle
+        if not is_idle and isinstance(self._node, ButterflyNode) and self._node.is_outgoing:
+            self._driver.post_now(DrainRequested(is_out_of_time=True))
         await self._linger(until)
         await self._run_on_stop_once()
         if is_idle:

@@ -201,7 +201,7 @@ class Client(Process):
 
 
 class Example:
-    def __init__(self, rng: Random, fault: str | None = None) -> None:
+    def __init__(self, rng: Random, fault: str | None = None, *, is_drain_short: bool = False) -> None:
         self.rng, self.script, self.world = rng, Script(rng), World(rng, uses_fast_paths=rng.random() < 0.7)
         generated = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
         self.fault = fault or generated
@@ -210,6 +210,14 @@ class Example:
         # `part_deadline` in a fault, is a failed part like any other."
         if self.excuses.may_lose:
             self.script.policy = replace(self.script.policy, part_deadline=None)
+        if is_drain_short:
+            self.world.drain_ns = 30 * NS
+            # Limit in docs/api.md: "If a parallel server's leader stops, a message starts again at once if it is
+            # scattered, or is running on an instance that is stopping. Its first run continues, and can make parts miss
+            # their `part_deadline`."
+            if any(stage.server in ("parallel", "scatter") for stage in self.script.stages()):
+                self.excuses = self.excuses._replace(may_repeat=True)
+                self.script.policy = replace(self.script.policy, part_deadline=None)
         self.limit = rng.choice([SMALL_LIMIT, 1_000, 1_000])
         self.calls_until_fault = rng.choice([1, 2, 4, 8])
         stages = [stage for stage in self.script.stages() if stage.server != "reduce"]
@@ -532,6 +540,12 @@ def test_messages_end_as_in_plain_python(seed: int) -> None:
 @random_examples(40)
 def test_graceful_stops_fail_and_repeat_nothing(fault: str, seed: int) -> None:
     Example(Random(seed), fault).run()
+
+
+@pytest.mark.parametrize("fault", ["drain", "restart"])
+@random_examples(20)
+def test_graceful_stops_fail_nothing_if_callers_outwait_the_drain(fault: str, seed: int) -> None:
+    Example(Random(seed), fault, is_drain_short=True).run()
 
 
 @pytest.mark.parametrize(

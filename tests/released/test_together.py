@@ -361,3 +361,38 @@ def test_releases_take_turns_at_a_keyed_stream(released: str, tmp_path: Path) ->
         assert id.endswith(f"{number}")
         quarters[number // 1000].add(result["pid"])
     assert quarters == [{newer.pid}, {newer.pid, older.pid}, {older.pid}, {older.pid}]
+
+
+POOL = """
+import os, time
+from palm import ButterflyServer
+
+class Pool(ButterflyServer):
+    def hold(self, flag):
+        with open(flag, "a") as file:
+            file.write("run ")
+        while not os.path.exists(flag + b".end"):
+            time.sleep(0.01)
+        return b"done"
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["24c9d519"])
+@pytest.mark.parametrize("older", ["client", "leader", "worker"])
+def test_call_outlasts_the_drain_of_its_leader(released: str, older: str, tmp_path: Path) -> None:
+    source, flag = tmp_path / "pool.py", tmp_path / "flag"
+    source.write_text(POOL)
+    with cluster() as deployment:
+        instances = []
+        for role in ("leader", "successor", "worker", "worker"):
+            script = released if role == older else ""
+            instances.append(deployment.start("run", str(source), "--name", "pool", "--drain", "2", script=script))
+            instances[-1].wait_for("serves at")
+        call = deployment.start("call", "pool.hold", str(flag), script=released if older == "client" else "")
+        wait_until(flag.exists, 30, lambda: call.output)
+        instances[0].interrupt()
+        assert instances[0].wait() == 0
+        flag.with_suffix(".end").touch()
+        assert call.wait() == 0 and "done" in call.output
+        assert flag.read_text() == "run " or older != "client"

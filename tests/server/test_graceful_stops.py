@@ -165,7 +165,7 @@ def test_leader_returns_a_message_that_outlasts_its_drain() -> None:
         slow = client.submit(client.job([40.0], ["pool.sleep", "pool.check"], returns=float))
         sim.run(0.2)
         sim.drain(leader)
-        assert list(slow) == [40] and sim.now < began + 30 + 40 + 1
+        assert list(slow) == [40] and sim.now < began + 40 + 1 and RUNS["sleep", 40] == 1
 
 
 @pytest.mark.parametrize("kind", [Plain, Parallel])

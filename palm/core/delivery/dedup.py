@@ -48,7 +48,7 @@ from palm.core.delivery.parts import (
     sequences_of,
 )
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges, bounds_of
-from palm.core.message import Header, Payload, Peer, Status, select_items
+from palm.core.message import Direction, Header, Payload, Peer, Status, select_items
 
 _RUNNING: Final = None
 """The outcome of a message that has not finished."""
@@ -98,6 +98,7 @@ class DedupTable:
         "floor",
         "header",
         "metadata",
+        "taken_over",
         "_ranges",
         "_outcome_by_id",
         "_destination_by_id",
@@ -121,6 +122,8 @@ class DedupTable:
         """The per-message metadata, by sequence number. The metadata is forwarded to the next stage along with each
         message's result.
         """
+        self.taken_over: frozenset[int] = frozenset()
+        """The running messages that were resent during a change of leader. The new leader needs their results."""
         self._ranges: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of consecutive messages in the same state, each with its results and the instance that received the
         results.
@@ -302,10 +305,10 @@ class DedupTable:
     def _mark_part_ranges(self, parts: PartRanges) -> Sequence[int]:
         """Store the ranges of parts up to the first that may have a duplicate, and the remaining parts one by one."""
         stored = 0
-        for one in parts.ranges:
-            if not self._add_part_range(one):
+        for part_range in parts.ranges:
+            if not self._add_part_range(part_range):
                 break
-            stored += len(one.positions)
+            stored += len(part_range.positions)
         if stored == len(parts):
             return range(stored)
         new_in_rest = self.mark_all_running(list(parts[stored:]))
@@ -488,6 +491,10 @@ class DedupTable:
         """Return the ids of the messages that are running on this instance."""
         return [item for item, outcome in self._outcomes.items() if outcome is _RUNNING]
 
+    def readdress(self, header: Header) -> Header:
+        """Return a version of `header` whose results go to the sender of the most recent batch."""
+        return header.with_direction(Direction(self.header.direction), self.header.term)
+
     def is_running(self, sequence: int) -> bool:
         return self._outcomes.get(sequence, _NOT_RUNNING) is _RUNNING
 
@@ -519,7 +526,7 @@ class DedupTable:
         if not parts:
             return
         # For ranges, look at one sequence number each, instead of one for each part.
-        sequences = [one.sequence for one in parts.ranges] if type(parts) is PartRanges else sequences_of(parts)
+        sequences = [span.sequence for span in parts.ranges] if type(parts) is PartRanges else sequences_of(parts)
         _, highest = bounds_of(sequences)
         # Keep a copy, because the driver may extend the list when it merges batches.
         self._sent_parts.append(_SentParts(highest, parts[:], peer))

@@ -88,7 +88,7 @@ class Assigner:
                 workers,
                 now,
                 others_are_waiting=bool(queue.count),
-                assign_unit=partial(self._assign_unit, result=result, now=now),
+                assign_unit=partial(self.assign_unit, result=result, now=now),
                 fill=partial(self._fill, result=result, now=now),
             )
         open_workers = [worker for peer, worker in workers.items() if peer not in reserved]
@@ -178,10 +178,10 @@ class Assigner:
             result.expired.append(self._table.remove_messages(head, range(len(head.messages))))
             return 0
         unit = self._table.dequeue(backlog, head, max_count)
-        self._assign_unit(peer, unit, result, now)
+        self.assign_unit(peer, unit, result, now)
         return unit.unfinished
 
-    def _assign_unit(self, peer: Peer, unit: WorkUnit, result: Assignments, now: int) -> None:
+    def assign_unit(self, peer: Peer, unit: WorkUnit, result: Assignments, now: int) -> None:
         worker = self._workers[peer]
         unit.worker = peer
         unit.assigned_at = now

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from palm.core.delivery.parts import concatenate_ids
 from palm.core.delivery.quarantine import is_poison
-from palm.core.message import Header, JobId, Peer, Retry, Status, TaskKind
+from palm.core.message import Batch, Header, JobId, Peer, Retry, Status, TaskKind, partition_messages
 from palm.core.node import earliest
 from palm.core.parallel.assigner import Assigned, Assigner, Assignments
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable
@@ -47,6 +47,8 @@ class Dispatch:
     ) -> None:
         self.workers: dict[Peer, Worker] = {}
         """Every worker that has asked for work, including the leader itself."""
+        self.claims: dict[Header, dict[Peer, set[int]]] = {}
+        """The messages that each worker was running for an outgoing leader when it joined this one."""
         self.table = UnitTable()
         self._assigner = Assigner(
             self.table, self.workers, slots or {}, is_concurrent=is_concurrent, max_span_ns=max_span_ns
@@ -78,6 +80,21 @@ class Dispatch:
     def assign(self, now: int) -> Assignments:
         """Assign queued messages to the workers that have spare capacity."""
         return self._assigner.assign(now)
+
+    def add_with_claims(self, invoke_id: int, batch: Batch, expires: int | None, now: int) -> list[Assigned]:
+        """Queue new messages. Those that a worker has claimed need no room there, and are assigned to it at once."""
+        result = Assignments([], [])
+        for peer, claims in self.claims.get(batch.header, {}).items():
+            if peer not in self.workers or self.workers[peer].paused:
+                continue
+            if indices := [index for index, item in enumerate(batch.sequences) if item in claims]:
+                claimed, batch = partition_messages(batch, indices)
+                claims.difference_update(claimed.sequences)
+                unit = WorkUnit(invoke_id, claimed, expires)
+                self.table.index(unit)
+                self._assigner.assign_unit(peer, unit, result, now)
+        self.table.add(invoke_id, batch, expires, now)
+        return result.assigned
 
     def assignments_to_resend(self, header: Header, sequences: Iterable[int], cutoff: int) -> list[Assigned]:
         """Handle messages that a client has resent: return the existing assignments that the leader must send to its

@@ -62,7 +62,7 @@ class Completion:
             failed = statuses.count(Status.FAILED)
             failed -= failed and count_stopped(payloads)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
-            stored = failed and sum(isinstance(one, Failure) and one.retry is not None for one in payloads)
+            stored = failed and sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
             self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
@@ -204,7 +204,13 @@ class Completion:
             sequences, payloads, statuses = select_outcomes(sequences, payloads, statuses, needed_indices)
         if not sequences:
             return []
-        return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None, deaths)
+        effects = self._results.forward(table, header, sequences, payloads, statuses, expires, now, None, deaths)
+        if table.taken_over and header.term in self._state.outgoing_leaders and header.term != table.header.term:
+            indices = [index for index, sequence in enumerate(sequences) if sequence in table.taken_over]
+            if indices:
+                outcomes = select_outcomes(sequences, payloads, statuses, indices)
+                effects += self._results.forward(table, table.readdress(header), *outcomes, expires, now, None, deaths)
+        return effects
 
     def shed(self, table: DedupTable, batch: Batch, rejection: bytes, now: int) -> list[Effect]:
         """Reject calls for overload. The rejection goes straight to the client, not through the overloaded stages."""
@@ -223,6 +229,9 @@ class Completion:
         the original message is still running.
         """
         self._state.counters.duplicates += len(batch) - len(new_indices)
+        if self._state.outgoing_leaders and batch.header.term not in self._state.outgoing_leaders:
+            duplicates = (sequence for index, sequence in enumerate(batch.sequences) if index not in new_indices)
+            table.taken_over = table.taken_over.union(filter(table.is_running, duplicates))
         expires = None if batch.remaining is None else now + batch.remaining
         answers_by_peer: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}
         being_sent = self._results.messages_being_sent(table)

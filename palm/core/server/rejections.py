@@ -137,6 +137,8 @@ class Rejections:
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
         header = self._state.with_latest_sender(table, accepted.header)
+        if retry is not None and table.taken_over.issuperset(sequences):
+            header = table.readdress(header)
         running = list(filter(table.unmark_running, sequences))
         if retry is None:
             self._state.counters.rejected += len(running)

@@ -9,7 +9,6 @@ from palm.core.delivery.joins import Join
 from palm.core.effect import Effect, Send
 from palm.core.message import (
     Batch,
-    Direction,
     Header,
     Peer,
     Status,
@@ -92,7 +91,7 @@ class ServerState:
             return header
         if header.term in self.outgoing_leaders:
             return header
-        return header.with_direction(Direction(latest.direction), latest.term)
+        return table.readdress(header)
 
     def send_to_leader(self, batch: Batch) -> list[Effect]:
         """Send a batch to this worker's leader, or drop the batch if the worker has no leader."""

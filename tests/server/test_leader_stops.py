@@ -1,0 +1,133 @@
+"""A message does not lose the time of its leader's drain, however long it runs.
+
+Release 0.7.0 started every message again when its leader resigned, so callers' timeouts allow for no more than that.
+"""
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from random import Random
+
+import pytest
+
+import palm
+from palm.testing import Simulation
+from tests.support.examples_from_seeds import random_examples
+
+HANDOVER_S = 1.0
+"""The time from a leader's stop until a returned message starts, which may include a recall from a busy worker."""
+
+RUNS: list[float] = []
+
+
+class Pool(palm.ButterflyServer):
+    def sleep(self, seconds: float) -> float:
+        RUNS.append(seconds)
+        time.sleep(seconds)
+        return seconds
+
+    @palm.function(at_most_once=True)
+    def sleep_once(self, seconds: float) -> float:
+        return self.sleep(seconds)
+
+
+class Scattering(Pool, palm.ScatterGatherServer):
+    def scatter(self, seconds: float) -> Iterator[float]:
+        yield seconds
+
+    def gather(self, results: list[float]) -> float:
+        return results[0]
+
+
+class Relay(palm.RegisteredServer):
+    def echo(self, seconds: float) -> float:
+        return seconds
+
+    def split(self, seconds: float) -> Iterator[float]:
+        yield from (seconds, 0.0)
+
+
+@dataclass
+class Stop:
+    place: str
+    duration_s: float
+    drain_s: float = 30
+    stop_at_s: float = 1
+    timeout_s: float = 60
+    at_most_once: bool = False
+    is_job: bool = False
+    before: tuple[str, ...] = ()
+    after: tuple[str, ...] = ()
+    seed: int = 0
+
+    def run(self) -> float:
+        """Stop the leader during one message, and return how long the message took."""
+        RUNS.clear()
+        with Simulation(seed=self.seed) as sim:
+            sim.serve(Relay, name="relay", service_s=0)
+            sim.serve(Scattering if self.place == "scattered" else Pool, name="pool", instances=4, service_s=0)
+            sim.run(1)
+            names = [f"pool[{index}]" for index in range(4)]
+            [leader] = [name for name in names if sim.instance(name).serving.election.is_leader]
+            workers = [name for name in names if name != leader]
+            Random(self.seed).shuffle(workers)
+            absent = {"leader": workers, "stopping worker": workers[1:]}.get(self.place, [])
+            for name in absent:
+                sim.drain(name)
+            sim.run(1)
+            client = sim.client(timeout=self.timeout_s)
+            for _ in range(self.seed % 3):  # the workers take turns, and one of them will be elected
+                client.call("pool.sleep", 0)
+            began = sim.now
+            for name in absent:
+                sim.at(began + 0.2, lambda name=name: sim.restart(name))
+            if self.place == "stopping worker":
+                sim.at(began + self.stop_at_s, lambda: self.drain(sim, workers[0]))
+            sim.at(began + self.stop_at_s, lambda: self.drain(sim, leader))
+            route = [*self.before, "pool.sleep_once" if self.at_most_once else "pool.sleep", *self.after]
+            if self.is_job:
+                assert sum(client.map([self.duration_s], route, returns=float)) == self.duration_s
+            else:
+                assert client.call(route, self.duration_s, returns=float) == self.duration_s
+            return sim.now - began
+
+    def drain(self, sim: Simulation, name: str) -> None:
+        serving = sim.instance(name).serving
+        serving.settings = replace(serving.settings, drain_s=self.drain_s)
+        sim.drain(name)
+
+
+@pytest.mark.parametrize("place", ["worker", "leader", "stopping worker", "scattered"])
+@random_examples(8)
+def test_message_ends_as_soon_as_if_it_had_restarted_at_the_stop(place: str, seed: int) -> None:
+    rng = Random(f"{place} {seed}")
+    drain_s, stop_at_s = rng.choice([2, 4, 8]), rng.uniform(0.8, 3)
+    at_most_once, is_job = rng.random() < 0.2, rng.random() < 0.3
+    left_s = rng.choice([drain_s / 2, drain_s + rng.uniform(-0.05, 0.3), drain_s + rng.uniform(1, 6)])
+    # Limit in docs/guarantees.md: "A graceful stop fails nothing, on any route, if messages end within `--drain`
+    # and another instance takes over."
+    if at_most_once:
+        left_s = drain_s / 2
+    duration_s = stop_at_s + left_s
+    restarted_s = stop_at_s + HANDOVER_S + duration_s
+    timeout_s = rng.choice([restarted_s, 60])
+    before = rng.choice([(), ("relay.split" if is_job else "relay.echo",)])
+    after = rng.choice([(), ("relay.echo",)])
+    stop = Stop(place, duration_s, drain_s, stop_at_s, timeout_s, at_most_once, is_job, before, after, seed)
+    assert stop.run() <= restarted_s, stop
+    if place == "worker" or at_most_once:
+        assert RUNS.count(duration_s) == 1, stop
+
+
+@pytest.mark.parametrize("place", ["leader", "stopping worker", "scattered"])
+@pytest.mark.parametrize("is_job", [False, True])
+def test_message_runs_once_if_the_drain_outlasts_its_timeout(is_job: bool, place: str) -> None:
+    assert Stop(place, duration_s=5, drain_s=70, is_job=is_job).run() < 5.5
+    assert RUNS == [5]
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("is_job", [False, True])
+def test_result_reaches_the_next_leader_while_the_last_one_is_exiting(is_job: bool, seed: int) -> None:
+    assert Stop("worker", duration_s=3.1, drain_s=2, is_job=is_job, seed=seed).run() < 3.3
+    assert RUNS.count(3.1) == 1
