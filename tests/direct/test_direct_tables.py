@@ -95,6 +95,17 @@ def test_finished_chunks_are_freed_without_the_garbage_collector(tmp_path: Path,
     assert max(pq.read_table(tmp_path / "out.parquet")["calls"].to_pylist()) < 10
 
 
+def test_the_chunks_of_a_file_share_one_row_group(sim: Simulation, tmp_path: Path) -> None:
+    table = pa.table({"id": range(200_000)})
+    pq.write_table(table, tmp_path / "in.parquet")
+    sim.serve(Plain, name="tables", allow_files=[tmp_path])
+    source, sink = Files(tmp_path / "in.parquet", chunk=50_000), Files(tmp_path / "out/{id}.parquet")
+    sim.client().run("job", source, "tables.same", into=sink, direct=True)
+    [file] = (tmp_path / "out").glob("*.parquet")
+    assert pq.read_metadata(file).num_row_groups == 1
+    assert pq.read_table(file) == table
+
+
 def test_progress_counts_rows_and_the_ledger_chunks(
     sim: Simulation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:

@@ -32,7 +32,9 @@ def row_groups(schema: Any, tables: Iterable[Any]) -> Iterator[Any]:
             narrow = {name: set() for name in narrow}
             _add_values(narrow, table)
         group.append(table)
-        rows, size_bytes = rows + len(table), size_bytes + table.nbytes
+        rows += len(table)
+        if rows < _ROW_GROUP_ROWS:  # measuring a wide table is slow
+            size_bytes += table.nbytes
         if size_bytes >= _ROW_GROUP_BYTES or rows >= _ROW_GROUP_ROWS:
             yield pyarrow.concat_tables(group)
             group, rows, size_bytes = [], 0, 0

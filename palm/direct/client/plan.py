@@ -140,7 +140,8 @@ class Plan:
         ]
         with self._threads.changed:
             splits = self._drop_ranges(change.dropped, records)
-            splits += sizing.first_splits(change.added, max(1, self._workers))
+            returns_tables = self._traits.types.returns_tables()
+            splits += sizing.first_splits(change.added, max(1, self._workers), returns_tables=returns_tables)
             keys = self._add_splits(splits, records)
             ended = self._end_rows(Answer(failures=self._failures_of(change)))
             self._save(records, ended.write, partial(self.inputs.write_change, change))

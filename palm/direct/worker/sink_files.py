@@ -34,6 +34,11 @@ from palm.payloads.column_types import ColumnType
 FILE_BYTES = 16 << 20
 """The size of the results in memory at which a file is written."""
 
+TABLE_FILE_FACTOR = 4
+"""How many times as large a file of returned tables is. They are so quick to write that the fixed cost of a file, for
+its encodings, dictionaries and sync, would be a tenth of the job.
+"""
+
 _SCRATCH = re.compile(r"\.palm-\w+-\w+")
 _ARROW_TYPES = {bool: "bool", int: "int64", float: "double", str: "string"}
 
@@ -53,6 +58,10 @@ class SinkFiles:
         self._check_scratch()
         self._is_folder = "{id}" in self.location.pattern
         self._is_parquet_folder = self._is_folder and target.format == "parquet"
+        self._has_table_files = self._is_parquet_folder and types.returns_tables()
+        self._file_bytes = FILE_BYTES
+        if self._has_table_files:
+            self._file_bytes *= TABLE_FILE_FACTOR
         self._schema: Any = None
         if target.schema is not None:
             from palm.connectors.files.parquet_writer import load_schema  # imports pyarrow
@@ -213,7 +222,8 @@ class SinkFiles:
             self.flush()
         self._schema = schema
         if self._partitioner is None:
-            self._append(tables, sum(table.nbytes for table in tables))
+            # `nbytes` is much slower, and differs only for slices, which these are not.
+            self._append(tables, sum(table.get_total_buffer_size() for table in tables))
             return
         buffer = self._open_buffer()
         buffer.add_tables(tables, partitions)
@@ -230,7 +240,7 @@ class SinkFiles:
             self.flush()
         self._pieces += pieces
         self._size_bytes += size_bytes
-        if self._size_bytes >= FILE_BYTES:
+        if self._size_bytes >= self._file_bytes:
             self.flush()
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -248,6 +258,10 @@ class SinkFiles:
         return dict(zip(partitions, names, strict=True))
 
     def _write_pieces(self, pieces: list[Any], *, are_tables: bool) -> str:
+        if self._has_table_files:
+            import pyarrow
+
+            pieces = [pyarrow.concat_tables(pieces)]  # for one row group, which builds each dictionary only once
         if self._is_folder:
             return self.write(partial(self._write_records, lambda: pieces), self.location.pattern)
         # The client merges these parts like its own, and compresses the single file.
