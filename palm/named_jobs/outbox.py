@@ -10,7 +10,7 @@ from typing import Any, Callable, Iterator, Sequence
 import msgspec
 
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import JobContext, Output, Sink
+from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
@@ -27,6 +27,11 @@ MAX_OUTPUT_BYTES = 2 << 20
 MAX_OUTPUT_COMMITS = 10_000
 """Two limits on a single write to a sink. One limits the total size of the results in the write. The other limits the
 number of journal commits that the write covers.
+"""
+
+MAX_TABLE_OUTPUT_BYTES = 32 << 20
+"""The size limit for tables that go to files. A write waits for up to two commits before it begins, so it must cover
+several to keep up.
 """
 
 _unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
@@ -189,9 +194,12 @@ class OutboxWriter:
             f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
             [*self._key, written_commit, self._journal.commits],
         )
+        max_bytes = MAX_OUTPUT_BYTES
+        if isinstance(self._sink, FileConnector) and self._traits.types.returns_tables():
+            max_bytes = MAX_TABLE_OUTPUT_BYTES
         last_commit, total = written_commit, 0
         for number, size in rows:
-            if total < MAX_OUTPUT_BYTES:
+            if total < max_bytes:
                 last_commit, total = number, total + size
         return last_commit
 

@@ -25,6 +25,11 @@ are waiting for a commit. The limits are large enough to buffer more than half a
 that the workers stay busy during a slow commit.
 """
 
+MAX_TABLE_BACKLOG_BYTES = 8 << 20
+"""The same for tables that are waiting for a commit. A commit copies its results several times as one value, and the
+allocator takes fresh pages from the system for every value over 32 MiB.
+"""
+
 OutboxBytes = Counter[int]
 """The size of the results that each external sink has yet to write, by the sink's index."""
 
@@ -112,6 +117,8 @@ class OutcomeQueue:
         """Whether the servers are waiting for a stream's sender to prepare their next batch. A commit would compete
         with the sender for the GIL, so it is put off until the servers are busy.
         """
+        self.max_bytes = MAX_BACKLOG_BYTES
+        """The size of the waiting results at which `record` blocks."""
         self._threads = threads
         self._ending_count = 0
         self._ending_bytes = 0
@@ -128,8 +135,11 @@ class OutcomeQueue:
     @property
     def awaits_commit(self) -> bool:
         """Whether `record` or `flush` blocks until the next commit."""
-        is_full = self._ending_count >= MAX_BACKLOG or self._ending_bytes >= MAX_BACKLOG_BYTES
-        return is_full or self._awaited > self._committed
+        return self._is_full or self._awaited > self._committed
+
+    @property
+    def _is_full(self) -> bool:
+        return self._ending_count >= MAX_BACKLOG or self._ending_bytes >= self.max_bytes
 
     def record(self, progress: Progress) -> None:
         """Queue outcomes for the next commit. This blocks only if many are already waiting."""
@@ -139,7 +149,7 @@ class OutcomeQueue:
         else:
             size = sum(len(result) for ending in endings for result in results_of(ending))
         with self._threads.changed:
-            self._threads.wait(lambda: self._ending_count < MAX_BACKLOG and self._ending_bytes < MAX_BACKLOG_BYTES)
+            self._threads.wait(lambda: not self._is_full)
             self.reports.append(progress)
             self._ending_count += len(endings)
             self._ending_bytes += size

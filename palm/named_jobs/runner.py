@@ -30,6 +30,7 @@ from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.owner import save_owner
 from palm.named_jobs.progress import JobStopped
 from palm.named_jobs.pruning import prune
+from palm.named_jobs.queues import MAX_TABLE_BACKLOG_BYTES
 from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.reduction import ReductionSender
@@ -427,6 +428,8 @@ def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: Dir
     traits.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
     if any(isinstance(sink, Connector) for sink in spec.sinks):
         traits.types.fetch_result()
+    if traits.types.returns_tables() and any(isinstance(sink, FileConnector) for sink in spec.sinks):
+        context.outcome_queue.max_bytes = MAX_TABLE_BACKLOG_BYTES
     context.threads.mark_opened()
     if stream is not None:
         stream.run()
