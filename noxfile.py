@@ -209,6 +209,14 @@ def long(session: nox.Session) -> None:
 
 
 @nox.session(tags=["release"])
+def embed(session: nox.Session) -> None:
+    """Run examples/embed with its real model. `long` skips this test, because torch takes gigabytes."""
+    prepare(session)
+    session.install("sentence-transformers")
+    session.run(*PYTEST, "-m", "long", "tests/test_embed_example.py", *session.posargs)
+
+
+@nox.session(tags=["release"])
 def packages(session: nox.Session) -> None:
     """Build the packages of the last commit into dist/, and run each one."""
     prepare(session)
