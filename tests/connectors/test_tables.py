@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import sqlite3
+import time
 from datetime import date
 from decimal import Decimal
 from functools import partial
@@ -47,6 +48,21 @@ def test_every_column_keeps_its_type_and_values(run: Runner, tmp_path: Path, fun
     ledger = run(Files(tmp_path / "in.parquet", chunk=10), f"tables.{function}", into=Files(tmp_path / sink)).ledger
     assert (ledger.sent, ledger.delivered) == (3, 3)
     assert contents_of(written(tmp_path, sink)) == contents_of(every_type(25))
+
+
+def test_a_slow_sink_gets_the_tables_of_many_commits_at_once(sim: Simulation, tmp_path: Path) -> None:
+    class SlowFiles(Files):
+        def write(self, output: Any) -> None:
+            time.sleep(100)  # in simulated time
+            super().write(output)
+
+    table = pa.table({"id": range(2_000_000)})
+    pq.write_table(table, tmp_path / "in.parquet", use_dictionary=False)
+    sim.serve(Tables, name="tables", service_s=1)
+    source, sink = Files(tmp_path / "in.parquet", chunk=65_536), SlowFiles(tmp_path / "out/{id}.parquet")
+    sim.client().run("job", source, "tables.same", into=sink)
+    assert written(tmp_path, "out") == table
+    assert len(list(tmp_path.glob("out/*.parquet"))) == 2
 
 
 def test_large_chunks_are_compressed_and_keep_their_values(client: Client, tmp_path: Path) -> None:

@@ -66,8 +66,8 @@ def test_forked_child_can_create_a_client(deployment: Cluster, client: Client, s
 def test_forked_child_exits_when_its_function_ends(client: Client, function: str) -> None:
     """The child exits as a normal program would, and never receives or answers a message."""
     own, zeros, ones = [repr(codes).encode() for codes in ([*range(5)], [0] * 5, [1] * 5)]
-    messages = [b"_exit", b"exit", b"return", b"raise"]
-    assert list(client.map(messages, f"ordinary.{function}", ordered=True)) == [own, own, zeros, ones]
+    messages = [b"_exit", b"exit", b"return", b"raise", b"exit with text"]
+    assert list(client.map(messages, f"ordinary.{function}", ordered=True)) == [own, own, zeros, ones, ones]
 
 
 def test_thread_bound_object_from_init_is_usable_in_functions(client: Client) -> None:

@@ -132,6 +132,8 @@ class Ordinary(RegisteredServer):
                 os._exit(number)
             case b"exit":
                 sys.exit(number)
+            case b"exit with text":
+                sys.exit(str(number))
             case b"raise":
                 raise ValueError("in a child")
         return b"%d" % number
