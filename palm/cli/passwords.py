@@ -18,7 +18,7 @@ from palm.core.text.printable import one_line
 _IN_TEXT = re.compile(r"""(?<=\w)(://[^\s/?#:"\[]*:)[^\s/?#"]+(?=@)""")
 
 _ENDPOINT = re.compile(r"(?:^|,)(?:[\w.=-]+=)?(?:\w+://)?([\w.@-]+:)(?!/)(.+?)(@)[\w.-]+:\d+(?=[,/]|$)", re.DOTALL)
-_URL = re.compile(r"""^(?:[^:]*=)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
+_URL = re.compile(r"""^(?:[^:]*=|-\w)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
 """The password reaches to the last `@`, because it may have an unescaped one. A web address with a port has none."""
 _PARAMETER = re.compile(r"(password\s*=\s*)('(?:[^'\\]|\\.)*'|[^\s&]+)()", re.IGNORECASE)
 

@@ -179,7 +179,7 @@ def test_given_password_is_hidden_only_in_its_context(source: str, text: str, mo
     assert hidden.count("hunter2") == 1 and hidden.endswith(" for hunter2") and "***" in hidden
 
 
-@pytest.mark.parametrize("name", ["DB=", "--env=DB=", "db.url="])
+@pytest.mark.parametrize("name", ["DB=", "--env=DB=", "db.url=", "-d"])
 @pytest.mark.parametrize("text", CONNECTION_STRINGS)
 def test_password_is_hidden_in_the_value_of_an_assignment(name: str, text: str) -> None:
     hidden = hide_passwords(name + text, [name + text])
