@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 
 import pytest
-from hypothesis import is_hypothesis_test, settings
+from hypothesis import settings
 from hypothesis.internal.conjecture.engine import ConjectureRunner
 
 from tests.support import examples
@@ -17,7 +17,8 @@ from tests.support import examples
 def is_model(item: pytest.Item) -> bool:
     """Return whether Hypothesis runs a test, or it has the mark `reaches` or `model`."""
     is_marked = any(mark.name in ("model", "reaches") for mark in item.iter_markers())
-    return is_marked or is_hypothesis_test(getattr(item, "obj", None))
+    # The lowest supported Hypothesis has this attribute, but not the public function of the same name.
+    return is_marked or getattr(getattr(item, "obj", None), "is_hypothesis_test", False)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
