@@ -271,3 +271,8 @@ class FileConnector(Connector):
     def last_file(self) -> str:
         """The `Record.file` of the last file, or "" until the files have been listed."""
         return ""
+
+    @property
+    def writes_rows(self) -> bool:
+        """Whether this is an open sink that writes the rows of a table, rather than its bytes."""
+        return False

@@ -10,7 +10,7 @@ from typing import Any, Callable, Iterator, Sequence
 import msgspec
 
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink
+from palm.named_jobs.connector import JobContext, Output, Sink
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
@@ -20,6 +20,7 @@ from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
 from palm.named_jobs.records import pack_error, result_ids, results_of
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.run_state import RouteTraits
+from palm.named_jobs.table_results import writes_tables_as_rows
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
 
@@ -195,7 +196,7 @@ class OutboxWriter:
             [*self._key, written_commit, self._journal.commits],
         )
         max_bytes = MAX_OUTPUT_BYTES
-        if isinstance(self._sink, FileConnector) and self._traits.types.returns_tables():
+        if writes_tables_as_rows(self._traits.types, [self._sink]):
             max_bytes = MAX_TABLE_OUTPUT_BYTES
         last_commit, total = written_commit, 0
         for number, size in rows:

@@ -43,6 +43,7 @@ from palm.named_jobs.status import forget_status
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.sender import StreamSender
 from palm.named_jobs.streams.tables import RETRIABLE_STEPS
+from palm.named_jobs.table_results import writes_tables_as_rows
 from palm.named_jobs.waiting_results import WaitingResults
 from palm.ports.journal import Transaction, confirmed_reads
 
@@ -428,8 +429,6 @@ def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: Dir
     traits.types.has_pairs = instances[-1].maps and route[-1].function not in instances[-1].finishes
     if any(isinstance(sink, Connector) for sink in spec.sinks):
         traits.types.fetch_result()
-    if traits.types.returns_tables() and any(isinstance(sink, FileConnector) for sink in spec.sinks):
-        context.outcome_queue.max_bytes = MAX_TABLE_BACKLOG_BYTES
     context.threads.mark_opened()
     if stream is not None:
         stream.run()
@@ -441,6 +440,11 @@ def _run_sender(context: SenderContext, job: JobInfo, spec: JobSpec, direct: Dir
         can_rotate = spec.options.window is None and not any(kind.is_sink for kind in kinds)
         keeps_digits = bool(spec.sinks) and traits.types.has_untyped_results()
         results = WaitingResults(context.threads, context.input_queue, context.outcome_queue, spec.sinks)
+        if traits.types.returns_tables():
+            context.threads.wait_until_opened()  # until the sinks know their formats
+        if writes_tables_as_rows(traits.types, spec.sinks):
+            results.compresses_tables = True
+            context.outcome_queue.max_bytes = MAX_TABLE_BACKLOG_BYTES
         send_all(context.client, spec.options, route, results, traits.types, can_rotate, keeps_digits)
 
 

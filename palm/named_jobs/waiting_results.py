@@ -9,6 +9,7 @@ from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.queues import MAX_BACKLOG, InputQueue, OutcomeQueue
 from palm.named_jobs.records import results_of
+from palm.named_jobs.table_results import compress_tables
 
 
 class WaitingResults:
@@ -20,6 +21,7 @@ class WaitingResults:
     def __init__(
         self, threads: JobThreads, input_queue: InputQueue, outcome_queue: OutcomeQueue, sinks: Sequence[Sink]
     ) -> None:
+        self.compresses_tables = False
         self._waiting: dict[int, Ending] = {}
         self._threads = threads
         self._input_queue = input_queue
@@ -38,6 +40,8 @@ class WaitingResults:
 
     def record(self, progress: Progress) -> None:
         """Record the outcomes that need not wait, and those whose earlier messages have now all finished."""
+        if self.compresses_tables:
+            progress = progress._replace(endings=list(map(compress_tables, progress.endings)))
         checks = [sink.needs_earlier for sink in self._sinks if sink.needs_earlier]
         if not checks:
             self._outcome_queue.record(progress)

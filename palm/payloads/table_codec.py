@@ -116,6 +116,19 @@ def encode_table(table: Any, *, compress: bool = False) -> bytes:
     return b"".join(pieces)
 
 
+def compress_stream(payload: bytes) -> bytes:
+    """Return a compressed stream of the same table, or the payload itself if that is no larger or is not a table."""
+    if not payload.startswith(STREAM_PREFIX):
+        return payload
+    try:
+        arrow = import_module("pyarrow")
+        compressed = encode_table(_read_checked(arrow, payload), compress=True)
+        check_expanded_size(arrow, compressed)  # a reader allows a smaller payload to expand less
+    except Exception:  # pyarrow has many exceptions for bad input, which the payload's reader reports
+        return payload
+    return min(payload, compressed, key=len)
+
+
 class _Pieces(list[Any]):
     """A file that keeps references to Arrow's buffers, so that their bytes are copied only once."""
 

@@ -19,6 +19,7 @@ import pytest
 
 from palm import Client, Files, Table
 from palm.errors import ResultRejected, UnreadableRecord
+from palm.payloads.table_codec import compress_stream, encode_table
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables, contents_of, every_type, read_output
 
@@ -71,7 +72,23 @@ def test_large_chunks_are_compressed_and_keep_their_values(client: Client, tmp_p
     source = Files(tmp_path / "in.parquet", chunk=3000)
     [outcome] = client.run("job", source, "tables.same", into=Files(tmp_path / "out.parquet")).outcomes()
     assert contents_of(written(tmp_path, "out.parquet")) == contents_of(table)
-    assert len(outcome.payload) < table.nbytes / 2 < len(outcome.results[0])
+    for stream in outcome.payload, outcome.results[0]:
+        assert len(stream) < table.nbytes / 2
+        assert contents_of(pa.ipc.open_stream(stream).read_all()) == contents_of(table)
+
+
+def test_results_are_not_compressed_if_any_sink_takes_their_bytes(client: Client, tmp_path: Path) -> None:
+    table = pa.table({"id": [0] * 60_000})
+    sinks = [Files(tmp_path / "out.parquet"), Files(tmp_path / "out/{id}.arrow")]
+    client.run("job", [table], "tables.same", into=sinks)
+    [file] = tmp_path.glob("out/*.arrow")
+    assert file.read_bytes() == encode_table(table)
+
+
+def test_a_stream_that_cannot_be_read_after_compression_stays_unchanged() -> None:
+    zeros = encode_table(pa.table({"id": pa.repeat(0, 9_000_000)}))
+    for payload in zeros, zeros[:1000], b"text":
+        assert compress_stream(payload) is payload
 
 
 def test_chunks_have_a_default_size(run: Runner, tmp_path: Path) -> None:

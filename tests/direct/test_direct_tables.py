@@ -11,10 +11,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import palm
 from palm import Files
 from palm.direct.client import job, sizing
+from palm.direct.splits import FileRange
 from palm.direct.worker import ranges
 from palm.errors import DeadLettered
 from palm.testing import Simulation
@@ -93,6 +96,14 @@ def test_finished_chunks_are_freed_without_the_garbage_collector(tmp_path: Path,
         source, sink = Files(tmp_path / "in.parquet", chunk=2), Files(tmp_path / "out.parquet")
         client.run("job", source, "counting.count", into=sink, direct=direct, window=2)
     assert max(pq.read_table(tmp_path / "out.parquet")["calls"].to_pylist()) < 10
+
+
+@given(workers=st.integers(1, 16), files_each=st.integers(1, 8), random=st.randoms())
+def test_similar_files_make_one_split_for_each_worker(workers: int, files_each: int, random: Any) -> None:
+    sizes = [random.randint(1_000_000, 1_050_000) for _ in range(workers * files_each)]
+    files = [FileRange(number, b"", "", size) for number, size in enumerate(sizes)]
+    splits = sizing.first_splits(files, workers, writes_tables=True)
+    assert [len(split.ranges) for split in splits] == [files_each] * workers
 
 
 def test_the_chunks_of_a_file_share_one_row_group(sim: Simulation, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import os
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
+from palm.connectors.files.chunks import ROW_FORMATS
 from palm.connectors.files.file_sink import FileSink
 from palm.connectors.files.file_source import FileSource
 from palm.connectors.files.incremental_source import IncrementalSource
@@ -141,11 +142,12 @@ class Files(FileConnector):
     chunks.
 
     A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
-    the column `value`. Other sinks get their bytes. The first table settles a column's type in Parquet, unless it is
-    empty or the column has Arrow's null type. A later table is cast if no value changes, and otherwise its chunk fails.
-    NaN is text in CSV, and fails in JSON Lines. pandas chooses types from each frame's values, so in a data frame,
-    decimals and categories are widened, and a float column without values settles nothing. A table from
-    `Table.from_pandas` counts as a data frame unless you call its `replace_schema_metadata()`.
+    the column `value`. Other sinks get their bytes. If a job has no other sink, the Arrow streams in its outcomes may
+    be compressed with LZ4. The first table settles a column's type in Parquet, unless it is empty or the column has
+    Arrow's null type. A later table is cast if no value changes, and otherwise its chunk fails. NaN is text in CSV, and
+    fails in JSON Lines. pandas chooses types from each frame's values, so in a data frame, decimals and categories are
+    widened, and a float column without values settles nothing. A table from `Table.from_pandas` counts as a data frame
+    unless you call its `replace_schema_metadata()`.
 
     **Cut-off files.** A cut goes unnoticed between the members of a compressed file. In uncompressed text, it goes
     unnoticed if the rest is a valid line, as in an unquoted last cell of CSV. An empty `.gz` file has no records.
@@ -271,6 +273,11 @@ class Files(FileConnector):
     def replaces_folder(self) -> bool:
         """Internal: whether this sink deletes the files of earlier jobs when its job finishes."""
         return self._palm_write_options.replace and not self.is_one_file
+
+    @property
+    def writes_rows(self) -> bool:
+        """Internal: whether this is an open sink of CSV, JSON Lines or Parquet."""
+        return self._sink is not None and self._sink.format in ROW_FORMATS
 
     def __repr__(self) -> str:
         return self.describe()

@@ -26,6 +26,7 @@ from palm.named_jobs.direct_run import DirectRun
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.queues import OutcomeQueue
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.table_results import writes_tables_as_rows
 
 REPORT_INTERVAL_S = 1.0
 STOP_REQUEST_INTERVAL_S = 0.1
@@ -67,7 +68,8 @@ class DirectJob:
         workers.check_any_allowed()
         self._source.open(run.job)
         source = FilesInternals(self._source)
-        plan = Plan(context, source, len(workers))
+        writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
+        plan = Plan(context, source, len(workers), writes_tables=writes_tables)
         self._share_hidden_directories()
         publisher = Publisher(context, plan, self._sinks)
         if any(FilesInternals(sink).write_options.partition_by for sink in self._sinks):

@@ -62,13 +62,14 @@ class Plan:
         bundled_rows: The rows that this lacks, because it counts a chunk as one.
     """
 
-    def __init__(self, context: SenderContext, source: FilesInternals, workers: int) -> None:
+    def __init__(self, context: SenderContext, source: FilesInternals, workers: int, *, writes_tables: bool) -> None:
         self._context = context
         self._threads = context.threads
         self._outcome_queue = context.outcome_queue
         self._traits = context.traits
         self._prefix = context.prefix
         self._workers = workers
+        self._writes_tables = writes_tables
         location, listing = source.list_input()
         self.rows, stored = context.read(self._load)
         if stored and not self.rows:  # nothing has been done, so the files may change
@@ -140,8 +141,7 @@ class Plan:
         ]
         with self._threads.changed:
             splits = self._drop_ranges(change.dropped, records)
-            returns_tables = self._traits.types.returns_tables()
-            splits += sizing.first_splits(change.added, max(1, self._workers), returns_tables=returns_tables)
+            splits += sizing.first_splits(change.added, max(1, self._workers), writes_tables=self._writes_tables)
             keys = self._add_splits(splits, records)
             ended = self._end_rows(Answer(failures=self._failures_of(change)))
             self._save(records, ended.write, partial(self.inputs.write_change, change))

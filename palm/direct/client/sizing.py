@@ -69,14 +69,18 @@ def piece_bytes(split: InputSplit, share_bytes: int) -> int:
     return min(share_bytes, MAX_SPLIT_BYTES)
 
 
-def first_splits(files: list[FileRange], workers: int, *, returns_tables: bool) -> list[InputSplit]:
-    """Group new files into about four splits for each worker, or one if the function returns tables.
+def first_splits(files: list[FileRange], workers: int, *, writes_tables: bool) -> list[InputSplit]:
+    """Group new files into about four splits for each worker, or one if the job writes the rows of tables.
 
     Tables can be produced as fast as the disk writes them, so the sync that ends each split leaves its worker idle. A
     split that turns out to be slow is divided after `LAST_RUN_S`.
     """
-    splits_per_worker = 1 if returns_tables else 4
-    split_bytes = sum(file.size_bytes for file in files) // (splits_per_worker * workers)
+    total_bytes = sum(file.size_bytes for file in files)
+    split_bytes = total_bytes // (4 * workers)
+    if writes_tables and files:
+        # Groups end below their limit, so an exact share would leave files for a second round.
+        half_file_bytes = total_bytes // (2 * len(files))
+        split_bytes = total_bytes // workers + half_file_bytes
     return grouped(InputSplit(files), max(MIN_SPLIT_BYTES, min(MAX_SPLIT_BYTES, split_bytes)))
 
 
