@@ -13,9 +13,9 @@ scattered message starts again if all of its old workers stop after their leader
 
 If a parallel server's leader stops, a message starts again at once if it is scattered, or is running on an instance
 that is stopping. Its first run continues, and can make parts miss their `part_deadline`. Waiting for that run could use
-up the caller's timeout. The leader does wait for an at-most-once message, and for one that would time out within
-`--drain`. A job without a `deadline` counts as having 60 s left, so `--drain 70` prevents these repeats with the
-default timeouts. If a job's message outlasts that wait, it starts again when the drain ends.
+up the caller's timeout. The leader does wait for an at-most-once message, and if a call's timeout or a job's
+`deadline` ends within `--drain`. For example, `--drain 70` prevents these repeats for calls with the default timeout.
+If a worker stops after its leader has resigned, a message that outlasts `--drain` starts again only after the drain.
 
 **Symlinks.** A server also follows a symlink if it was started from a shell after `cd /srv/shop/current`. That does not
 work with systemd, because `WorkingDirectory=` resolves the link only once. If you start

@@ -120,8 +120,8 @@ class Process:
 
 
 class World:
-    drain_ns = 400 * NS
-    """The value of `--drain`, which is longer than any deadline in the models."""
+    drain_ns: int | None = None
+    """The value of `--drain`, or None for a drain that is extended until its messages have ended."""
 
     def __init__(self, rng: Random, *, uses_fast_paths: bool) -> None:
         self.now, self.rng, self.uses_fast_paths = BEGIN, rng, uses_fast_paths
@@ -233,7 +233,7 @@ class World:
     def drain(self, process: Process) -> None:
         """Stop an instance in the steps of `palm.runtime.shutdown`."""
         self.publish(replace(self.records[process.peer], draining=True))
-        process.post(DrainRequested(ends_at=self.now + self.drain_ns))
+        process.post(DrainRequested(ends_at=None if self.drain_ns is None else self.now + self.drain_ns))
         process.after(POLL_NS, self._await_drain, process, self.now + HANDOVER_NS)
 
     def _await_drain(self, process: Process, resign_at: int) -> None:

@@ -120,10 +120,15 @@ def test_message_ends_as_soon_as_if_it_had_restarted_at_the_stop(place: str, see
 
 
 @pytest.mark.parametrize("place", ["leader", "stopping worker", "scattered"])
-@pytest.mark.parametrize("is_job", [False, True])
-def test_message_runs_once_if_the_drain_outlasts_its_timeout(is_job: bool, place: str) -> None:
-    assert Stop(place, duration_s=5, drain_s=70, is_job=is_job).run() < 5.5
+def test_call_runs_once_if_the_drain_outlasts_its_timeout(place: str) -> None:
+    assert Stop(place, duration_s=5, drain_s=70).run() < 5.5
     assert RUNS == [5]
+
+
+@pytest.mark.parametrize("place", ["leader", "stopping worker", "scattered"])
+def test_job_does_not_spend_its_timeout_on_a_long_drain(place: str) -> None:
+    """The leader does not know a job's timeout, which may be longer than the default."""
+    assert Stop(place, duration_s=80, drain_s=70, timeout_s=100, is_job=True).run() <= 1 + HANDOVER_S + 80
 
 
 @pytest.mark.parametrize("seed", range(3))
