@@ -11,11 +11,12 @@ a server's name or kind, start the new server and stop the old one.
 scattered message starts again if all of its old workers stop after their leader has run `on_stop`. A process of release
 0.7.0 or earlier on the route can repeat a function, or fail an at-most-once message.
 
-If a parallel server's leader stops, a message starts again at once if it is scattered, or is running on an instance
-that is stopping. Its first run continues, and can make parts miss their `part_deadline`. Waiting for that run could use
-up the caller's timeout. The leader does wait for an at-most-once message, and if a call's timeout or a job's
-`deadline` ends within `--drain`. For example, `--drain 70` prevents these repeats for calls with the default timeout.
-If a worker stops after its leader has resigned, a message that outlasts `--drain` starts again only after the drain.
+If a parallel server's leader stops, a message starts again after five seconds if it is scattered, or is running on an
+instance that is stopping. Its first run continues, and can make parts miss their `part_deadline`. Waiting longer for
+that run could use up the caller's timeout. The leader does wait for an at-most-once message, and if a call's timeout or
+a job's `deadline` ends within `--drain`. For example, `--drain 70` prevents these repeats for calls with the default
+timeout. Otherwise, allow for two runs in the timeout. If a worker stops after its leader has resigned, a message that
+outlasts `--drain` starts again only after the drain.
 
 **Symlinks.** A server also follows a symlink if it was started from a shell after `cd /srv/shop/current`. That does not
 work with systemd, because `WorkingDirectory=` resolves the link only once. If you start

@@ -212,10 +212,11 @@ class Example:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         if is_drain_short:
             self.world.drain_ns = 30 * NS
-            # Limit in docs/api.md: "If a parallel server's leader stops, a message starts again at once if it is
-            # scattered, or is running on an instance that is stopping. Its first run continues, and can make parts miss
-            # their `part_deadline`."
-            if any(stage.server in ("parallel", "scatter") for stage in self.script.stages()):
+            # Limit in docs/api.md: "If a parallel server's leader stops, a message starts again after five seconds if
+            # it is scattered, or is running on an instance that is stopping. Its first run continues, and can make
+            # parts miss their `part_deadline`."
+            is_parallel = any(stage.server in ("parallel", "scatter") for stage in self.script.stages())
+            if is_parallel and "dawdle" in self.script.actions:
                 self.excuses = self.excuses._replace(may_repeat=True)
                 self.script.policy = replace(self.script.policy, part_deadline=None)
         self.limit = rng.choice([SMALL_LIMIT, 1_000, 1_000])
@@ -544,7 +545,7 @@ def test_graceful_stops_fail_and_repeat_nothing(fault: str, seed: int) -> None:
 
 @pytest.mark.parametrize("fault", ["drain", "restart"])
 @random_examples(20)
-def test_graceful_stops_fail_nothing_if_callers_outwait_the_drain(fault: str, seed: int) -> None:
+def test_default_drain_fails_nothing_and_repeats_only_slow_messages(fault: str, seed: int) -> None:
     Example(Random(seed), fault, is_drain_short=True).run()
 
 
