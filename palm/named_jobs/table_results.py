@@ -15,6 +15,11 @@ from palm.payloads.table_codec import compress_stream
 MIN_COMPRESSED_BYTES = 256 << 10
 """Decoding a smaller table would cost more than the journal saves."""
 
+MAX_COMPRESSION_RATIO = 8
+"""A sink expands all results of a write at once, and the limit of a write counts their stored size. A table that
+shrinks by more than this therefore stays as it is.
+"""
+
 
 def writes_tables_as_rows(types: JobTypes, sinks: Sequence[Sink]) -> bool:
     """Whether the function returns tables or arrays, and all of these open sinks turn them into rows."""
@@ -34,4 +39,7 @@ def compress_tables(ending: Ending) -> Ending:
 def _compress_if_large(result: bytes) -> bytes:
     if len(result) < MIN_COMPRESSED_BYTES:
         return result
-    return compress_stream(result)
+    compressed = compress_stream(result)
+    if len(result) > MAX_COMPRESSION_RATIO * len(compressed):
+        return result
+    return compressed

@@ -12,13 +12,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pandas
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from palm import Client, Files, Table
 from palm.errors import ResultRejected, UnreadableRecord
+from palm.named_jobs.table_results import compress_tables
 from palm.payloads.table_codec import compress_stream, encode_table
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables, contents_of, every_type, read_output
@@ -72,13 +76,27 @@ def test_large_chunks_are_compressed_and_keep_their_values(client: Client, tmp_p
     source = Files(tmp_path / "in.parquet", chunk=3000)
     [outcome] = client.run("job", source, "tables.same", into=Files(tmp_path / "out.parquet")).outcomes()
     assert contents_of(written(tmp_path, "out.parquet")) == contents_of(table)
-    for stream in outcome.payload, outcome.results[0]:
-        assert len(stream) < table.nbytes / 2
-        assert contents_of(pa.ipc.open_stream(stream).read_all()) == contents_of(table)
+    assert len(outcome.payload) < table.nbytes / 2
+    assert contents_of(pa.ipc.open_stream(outcome.results[0]).read_all()) == contents_of(table)
+
+
+@given(repeats=st.integers(1, 5000))
+def test_a_stored_result_expands_at_most_eight_times(repeats: int) -> None:
+    table = pa.table({"id": numpy.arange(60_000) // repeats})
+    stored = compress_tables(encode_table(table))
+    assert pa.ipc.open_stream(stored).read_all() == table
+    assert table.nbytes <= 8 * len(stored)
+
+
+def test_results_that_become_rows_are_stored_compressed(client: Client, tmp_path: Path) -> None:
+    table = pa.table({"id": range(60_000)})
+    [outcome] = client.run("job", [table], "tables.same", into=Files(tmp_path / "out.parquet")).outcomes()
+    assert len(outcome.results[0]) < 0.6 * table.nbytes
+    assert written(tmp_path, "out.parquet") == table
 
 
 def test_results_are_not_compressed_if_any_sink_takes_their_bytes(client: Client, tmp_path: Path) -> None:
-    table = pa.table({"id": [0] * 60_000})
+    table = pa.table({"id": range(60_000)})
     sinks = [Files(tmp_path / "out.parquet"), Files(tmp_path / "out/{id}.arrow")]
     client.run("job", [table], "tables.same", into=sinks)
     [file] = tmp_path.glob("out/*.arrow")
