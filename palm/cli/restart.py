@@ -15,8 +15,8 @@ If a parallel server's leader stops, a message starts again after five seconds i
 instance that is stopping. Its first run continues, and can make parts miss their `part_deadline`. Waiting longer for
 that run could use up the caller's timeout. The leader does wait for an at-most-once message, and if a call's timeout or
 a job's `deadline` ends within `--drain`. For example, `--drain 70` prevents these repeats for calls with the default
-timeout. Otherwise, allow for two runs in the timeout. If a worker stops after its leader has resigned, a message that
-outlasts `--drain` starts again only after the drain.
+timeout. Otherwise, allow for two runs in the timeout, the second with one worker fewer. If a worker stops after its
+leader has resigned, a message that outlasts `--drain` starts again only after the drain.
 
 **Symlinks.** A server also follows a symlink if it was started from a shell after `cd /srv/shop/current`. That does not
 work with systemd, because `WorkingDirectory=` resolves the link only once. If you start
