@@ -98,7 +98,7 @@ class Claim:
     """The indexes of the sinks that are outside the journal's database."""
     has_output: bool = False
     """Whether this run of the job has produced at least one result to write to the sinks."""
-    replayed_at: int = -1
+    replayed_request: int = -1
     """The job's count of retries when this run last looked for rejected results to write again."""
 
 
@@ -149,14 +149,16 @@ class Commit:
         # `write` sets these for `publish`.
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
-        self._retries = 0
-        self._replayed_at = claim.replayed_at
+        self._retry_requests = 0
+        self._replayed_request = claim.replayed_request
 
         # These carry what one attempt at the transaction has learned to the next.
         self._fatal_outputs: dict[str, ResultRejected] = {}
         """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
         self.checks_foreign_keys = False
-        """Whether to scan a SQLite database for violations of deferred foreign keys after each output. It is slow."""
+        """Whether to scan a SQLite database for violations of deferred foreign keys after each output. It is slow, so
+        the runner sets this only after the transaction has failed on such a key.
+        """
 
     def write(self, tx: Transaction) -> None:
         """Write everything in the transaction `tx`. Raises JobTakenOver if another process owns the job."""
@@ -206,9 +208,9 @@ class Commit:
                 shared.outbox_bytes[index] += size
             claim.form, shared.traits.types.saved = self._form, self._types
             claim.has_output |= self._has_output
-            claim.replayed_at = self._replayed_at
+            claim.replayed_request = self._replayed_request
             shared.open_messages.ackable = ackable_position(shared.open_messages, claim)
-            shared.journal.commits, shared.journal.retries = self._number, self._retries
+            shared.journal.commits, shared.journal.retries = self._number, self._retry_requests
             shared.outcome_queue.mark_committed(self._progress)
             shared.threads.changed.notify_all()
 
@@ -243,7 +245,7 @@ class Commit:
             rows = tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", ownership)
         if not rows:
             raise takeover_error(tx, self._claim.job)
-        [(self._retries,)] = rows
+        [(self._retry_requests,)] = rows
         return is_new
 
     # -- inputs -------------------------------------------------------------------------------------------------------
@@ -365,10 +367,10 @@ class Commit:
         claim, retrying = self._claim, self._shared.open_messages.retrying
         messages = self._results() if self._has_sinks else []
         replays: list[_Replay] = []
-        has_new_retry_request = claim.replayed_at != self._retries
+        has_new_retry_request = claim.replayed_request != self._retry_requests
         if self._can_replay and has_new_retry_request:
             replays = list(map(_Replay._make, take_queued_results(tx, self._id)))
-            self._replayed_at = self._retries
+            self._replayed_request = self._retry_requests
         messages = [replay.message for replay in replays if replay.sink is None] + messages
         self._has_output = bool(messages or replays)
         # Only an external sink has rejected these messages, so the sinks in the journal's database already have them.
@@ -471,6 +473,7 @@ class Commit:
             ids += select_ids(shared.open_messages.chunks[start].ids, start, self._sequences[part])
         ids += emitted_ids
         sequences = chain(self._retried, self._sequences, repeat(None))
+        # A stream's results have ranks, which give the order in which they supersede each other.
         ranks = dict[int | str, Ranks]()
         for progress in self._progress:
             ranks.update(progress.ranks)

@@ -109,7 +109,7 @@ class Merge(Connector):
 
     def read(self, position: Any) -> RecordBatch | None:
         """Internal: return the next batch of one of the sources."""
-        if all(feed.taken.is_finished for feed in self._feeds):
+        if all(feed.taken_position.is_finished for feed in self._feeds):
             return None
         batch = RecordBatch((), None)
         with self._threads.changed:
@@ -121,11 +121,11 @@ class Merge(Connector):
             self._threads.changed.notify_all()
         if batch.payloads:
             self._merged_types.add_fields({feed.name: feed.types.source for feed in self._feeds})
-        positions = {feed.name: feed.taken for feed in self._feeds}
+        positions = {feed.name: feed.taken_position for feed in self._feeds}
         return RecordBatch(batch.payloads, positions, batch.ids, batch.records)
 
     def _next_feed(self) -> Feed | None:
-        """Choose among the feeds that have a batch ready. They take turns, unless one of them holds the watermark.
+        """Choose among the feeds that have a batch ready. They take turns, unless one of them holds back the watermark.
 
         The records of the others would then only have to wait in the journal, so those are paused.
         """

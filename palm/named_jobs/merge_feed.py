@@ -48,7 +48,7 @@ class Feed:
 
     Attributes:
         ready: The next batch, whose position is a `FeedPosition`, or the exception that the source has raised.
-        taken: The position after the last batch that was taken.
+        taken_position: The position after the last batch that was taken.
         taken_at: The monotonic time at which that was.
         delivered_at: The same for the last batch that had records, or the time of the start.
         ackable: The source's own position that the thread is to acknowledge.
@@ -82,7 +82,7 @@ class Feed:
         self.name = name
         self.source = source
         self.ready: RecordBatch | Exception | None = None
-        self.taken = start
+        self.taken_position = start
         self.taken_at = -inf
         self.delivered_at = time.monotonic()
         self.ackable: Any = None
@@ -117,7 +117,7 @@ class Feed:
         while self._writes and self._merged_journal is not None:
             self._merged_journal.commit_with_batch(self._writes.pop(0))
         self.ready = None
-        self.taken = batch.position
+        self.taken_position = batch.position
         self.taken_at = time.monotonic()
         if batch.payloads:
             self.delivered_at = self.taken_at

@@ -43,7 +43,7 @@ class FeedPartitions:
         `live_at` the monotonic time at which another source of the merge that may be endless has last delivered
         records.
         """
-        if self._feed.taken.is_finished:
+        if self._feed.taken_position.is_finished:
             self._note_finish(newly_caught_up)
             return dict(self._states)
         if self._taken is not None:

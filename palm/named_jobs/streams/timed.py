@@ -3,6 +3,8 @@
 The *agenda* is a table in the journal with the events and timers that have yet to run, sorted by time. The *watermark*
 is the time up to which all events are taken to have arrived. Each partition of the source has its own, and the stage
 uses the `combined` one. The entries that it has passed are *released*, and run in *pages*, with one commit for each.
+Entries with the same time are sorted by their *order*, a byte string that puts timers first, then retries, and then
+other events.
 
 `EventTimeStage` is for a server with a `time` method, and `ClockStage` for one without. Both leave the running of
 events and timers to `PageRunner`. See docs/internals/timers.md.
@@ -58,7 +60,7 @@ class TimedStage(WatermarkedStage):
     ) -> None:
         super().__init__(job, index, description, TIMERS, idle_s, reads_source=reads_source)
         job.read(partial(self._server.check_shape, TIMERS, earlier=NO_WINDOW))
-        self.gives = description.gives
+        self.gives = description.gives  # how the function encodes a string result
         self._has_on_due = description.has_on_due
         self._agenda = Agenda(job, index)
         self._summary = self._agenda.summary
@@ -109,7 +111,7 @@ class TimedStage(WatermarkedStage):
         watermarks = self._watermarks
         until_us = END_OF_TIME if self._summary.has_ended else watermarks.combined
         results = self._pages.run(new, (until_us, self.released_order), limit, changes, batch)
-        if results is None:
+        if results is None:  # nothing was added or released, so there is nothing to commit
             return Events()
         if self._summary.has_ended:  # a retry runs at the watermark, and must not go back in time
             watermarks.combined = max(watermarks.combined, self._summary.newest_us, self._pages.last_timer_us)
@@ -160,7 +162,7 @@ class EventTimeStage(TimedStage):
         indexes = self._server.ready_events(events, changes)
         self.last_event_at = self._job.source_wait_s()
         self._idle_from_us = None
-        if self.earlier is not None:
+        if self.earlier is not None:  # the route has windows or timers before this stage, which may still hold events
             changes.writes += self.earlier.note_results(events, indexes)
         entries = self._admit(events, indexes)
         self._watermarks.on_events(map(self._partition_of, events.records), time.monotonic())
@@ -168,6 +170,7 @@ class EventTimeStage(TimedStage):
         # a decision before it takes effect. Here, `processed=-1` keeps partitions from becoming idle.
         status = self._job.source_status
         self._watermarks.combined = self._reachable(status.partitions, processed=-1, now=status.confirmed_until())
+        # The page is no smaller than the batch, so that the agenda empties as fast as it fills.
         return self._run_page(entries, max(self._page_rows, len(events) + 1), changes)
 
     def _admit(self, events: Events, indexes: Indexes) -> list[Entry]:
@@ -195,7 +198,8 @@ class EventTimeStage(TimedStage):
             order = event_order(self._source_indexes.get(record.source, 0), record.partition or 0, summary.arrivals)
 
             sequence = events.sequences[index]
-            is_retry = sequence in retrying or events.counted[index] is not None
+            is_replayed_late_event = events.counted[index] is not None
+            is_retry = sequence in retrying or is_replayed_late_event
             if not is_retry and (time_us < own_watermark or time_us < combined):
                 events.errors[index] = self._late_error(id, time_us, max(own_watermark, combined))
                 continue
