@@ -6,7 +6,7 @@
 palm: scenario/1
 name: zip
 about: The results of two branches are zipped while replies are lost and the sink crashes.
-runs: {worlds: [sim], seeds: {pinned: [1, 3], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 200}}
 clock: {limit: 120s, settle: 30s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
