@@ -19,7 +19,7 @@ from palm.net.threads import executor
 from palm.net.threads.coroutine_loop import CoroutineLoop
 from palm.net.threads.shared_loop import SharedLoop
 from palm.runtime.fast_path import IdleFastPath
-from palm.runtime.run_queue import RunQueue
+from palm.runtime.run_queue import CostEstimate, RunQueue
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.runtime.user_code.queues import fold
 from palm.runtime.user_code.queues.invocation import Invocation
@@ -35,6 +35,8 @@ SHORTCUTS = {  # each method returns a true value if it takes its shortcut, and 
     "unchecked bytes": [(Outcomes, "passes_bytes_through")],
 }
 NAMES = [*SHORTCUTS, "shared table", "early flush", "held outcome", "preemption"]
+LOW_ESTIMATE = "low estimate"
+"""A switch that lets a new job's second message reach the thread before its first has been timed."""
 ON: set[str] = set(NAMES)
 USED: Counter[str] = Counter()
 EXECUTIONS: list[list] = []
@@ -120,6 +122,15 @@ def _record(frame, event, _) -> None:
             time.sleep(0.001)
 
 
+def wait_for_shared_table() -> None:
+    """Create the file `HELD`, and wait until another batch shares the table of the running reduction."""
+    used_before = USED["shared table"]
+    Path(HELD).touch()
+    until = time.monotonic() + 30  # longer than the client's timeout
+    while USED["shared table"] == used_before and time.monotonic() < until:
+        time.sleep(0.001)
+
+
 def prepare_server() -> None:
     def mark_and_pause(*arguments):
         mark_unwanted(*arguments)
@@ -129,7 +140,13 @@ def prepare_server() -> None:
         time.sleep(0.001)  # lets the function's thread skip some of the messages first
         withdraw(call)
 
+    def start_estimate(estimate):
+        init_estimate(estimate)
+        if LOW_ESTIMATE in ON:
+            estimate.per_message_ns = 1000.0
+
     install(setattr)
+    init_estimate, CostEstimate.__init__ = CostEstimate.__init__, start_estimate
     withdraw, PlainCall.withdraw = PlainCall.withdraw, pause_and_withdraw
     mark_unwanted, Invocation.mark_unwanted = Invocation.mark_unwanted, mark_and_pause
     threading.setprofile(_record)

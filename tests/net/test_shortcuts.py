@@ -33,6 +33,8 @@ def helper(value):
 
 class Total(shortcuts.ReducerControls, palm.ReduceServer):
     def key(self, payload):
+        if payload == shortcuts.HOLD:
+            shortcuts.wait_for_shared_table()
         return b"control" if payload.startswith(b"[") else b"%d" % (int(payload.split()[0]) % 3)
 
     def generated_join(self, one, other):
@@ -149,6 +151,19 @@ def check_reduction(client: palm.Client, rng: random.Random) -> None:
         assert len(calls) == len(values) - 3 and {thread for _, _, thread in calls} == {"main"}
 
 
+def check_shared_table(client: palm.Client, held: Path) -> None:
+    """A batch arrives while the previous one is being reduced, which other jobs cause only by chance."""
+
+    def payloads():
+        yield shortcuts.HOLD
+        wait_until(held.exists, 30, lambda: "the reduction did not start", 0.002)
+        held.unlink()
+        yield b"3"
+
+    ask_reducer(client, "switch", ["shared table", shortcuts.LOW_ESTIMATE])
+    assert list(client.map(payloads(), "total.generated_join")) == [shortcuts.HOLD + b" 3"]
+
+
 def ask_reducer(client: palm.Client, function: str, argument: object):
     [answer] = client.map([json.dumps(argument).encode()] * 2, f"total.{function}")
     return json.loads(answer)
@@ -181,6 +196,7 @@ def test_shortcuts_change_only_when_functions_run(seed: int, tmp_path: Path, mon
                 # Outcomes are held only if several coroutines start together, which the random jobs may not cause.
                 check_job(client, next(one for one in functions if one.form == "async"), inputs, 100, 1024)
                 check_reduction(client, inputs)
+            check_shared_table(client, held)
             used = shortcuts.USED + Counter(client.call("work.switch", [], returns=dict))
             used += Counter(ask_reducer(client, "switch", []))
     assert set(used) == set(shortcuts.NAMES)
