@@ -83,7 +83,9 @@ class Setup:
             self._orders.check(workload, self._out)
             peaks = {"client": measured["client_kib"]}
             for pid, role in roles.items():  # the largest of each role, because workers do not get equal shares
-                peaks[role] = max(peaks.get(role, 0), peak_rss_kib(int(pid)))
+                # The exact role depends on how far the election had got when the instances were listed.
+                group = "leader" if role in ("leader", "alone") else "worker"
+                peaks[group] = max(peaks.get(group, 0), peak_rss_kib(int(pid)))
             return Run(measured["seconds"], ceiling, measured["journal_mb"], peaks)
 
         return run
