@@ -115,6 +115,13 @@ def test_chunks_have_a_default_size(run: Runner, tmp_path: Path) -> None:
     assert sorted(written(tmp_path, "out.parquet")["rows"].to_pylist()) == [904, 2048, 2048]
 
 
+@pytest.mark.parametrize(("chunk", "rows"), [(None, [2, 4, 4, 4, 4]), (100, [2, 16])])
+def test_only_a_chosen_chunk_size_allows_sixteen_megabytes(run, tmp_path, chunk, rows):
+    pq.write_table(pa.table({"text": ["x" * 2**20] * 18}), tmp_path / "in.parquet")
+    run(Files(tmp_path / "in.parquet", chunk=chunk), "tables.size", into=Files(tmp_path / "out.parquet"))
+    assert sorted(written(tmp_path, "out.parquet")["rows"].to_pylist()) == rows
+
+
 def test_a_whole_file_arrives_unchanged(run: Runner, tmp_path: Path) -> None:
     with pa.ipc.new_stream(str(tmp_path / "in.arrows"), every_type(0).schema) as writer:
         writer.write_table(every_type(3000))

@@ -28,6 +28,11 @@ DEFAULT_TABLE_ROWS = 2048
 CHUNK_BYTES = 4 << 20
 """A chunk ends as soon as its records have this size."""
 
+LARGE_CHUNK_FACTOR = 4
+"""How many times as large a table from a Parquet file may be if the user has chosen its number of rows. Each chunk has
+a fixed cost for every column, which would otherwise be a seventh of a job on wide rows.
+"""
+
 ROW_FORMATS = ("csv", "jsonl", "parquet")
 
 
@@ -54,6 +59,13 @@ def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | N
     if format == "whole":
         return None
     return options.chunk or (DEFAULT_TABLE_ROWS if sends_tables(format, types) else None)
+
+
+def parquet_chunk_bytes(options: ReadOptions, types: JobTypes) -> int:
+    """Return the size at which a chunk of a Parquet file ends early."""
+    if options.chunk and types.takes_tables():
+        return LARGE_CHUNK_FACTOR * CHUNK_BYTES
+    return CHUNK_BYTES
 
 
 def as_chunk(
@@ -131,7 +143,9 @@ def payload_of(table: Any) -> bytes:
     """Encode the chunk of an ordinary job. Compressing it takes less time than the journal saves."""
     size_bytes = table.nbytes
     # A small chunk would gain nothing. One with a huge row must meet the same limits as in a direct job.
-    return encode_table(table, compress=CHUNK_BYTES // 16 <= size_bytes <= 2 * CHUNK_BYTES)
+    is_small = size_bytes < CHUNK_BYTES // 16
+    has_huge_row = size_bytes > (LARGE_CHUNK_FACTOR + 1) * CHUNK_BYTES
+    return encode_table(table, compress=not is_small and not has_huge_row)
 
 
 def _for_parameter(table: Any, types: JobTypes) -> Any:

@@ -134,12 +134,11 @@ class Files(FileConnector):
     the text `"1"` for a number. A column's name cannot begin with `_` or `.`, because readers skip such folders.
 
     **Tables.** If the first function's parameter is a `pyarrow.Table` or a `pandas.DataFrame`, it gets chunks of CSV,
-    JSON Lines and Parquet files as tables. A chunk ends early at about 4 MiB, counts as one message, and has an id such
-    as `a.parquet:1-256`, which names its rows or lines. Columns of Parquet keep their types. Those of CSV are text,
-    apart from `types`, and those of JSON Lines follow from each chunk's values, where mixed values become text. In a
-    data frame, an integer column with nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is
-    dropped. A dictionary of over 64 KiB is cut to the values that a chunk uses, so a category's code can differ between
-    chunks.
+    JSON Lines and Parquet files as tables. A chunk counts as one message, and has an id such as `a.parquet:1-256`,
+    which names its rows or lines. Columns of Parquet keep their types. Those of CSV are text, apart from `types`, and
+    those of JSON Lines follow from each chunk's values, where mixed values become text. In a data frame, an integer
+    column with nulls has a type such as `Int64`, NaN becomes null, and an unnamed index is dropped. A dictionary of
+    over 64 KiB is cut to the values that a chunk uses, so a category's code can differ between chunks.
 
     A returned table gives its rows to a CSV, JSON Lines or Parquet sink, and a returned array is a row with a list in
     the column `value`. Other sinks get their bytes. If a job has no other sink, the Arrow streams in its outcomes may
@@ -173,10 +172,11 @@ class Files(FileConnector):
     zone, and PALM may then rewrite the earlier files.
 
     **Messages.** The id of a whole file is its path, starting at the glob's first wildcard, and a sink that writes one
-    file for each result puts the message's id in place of `{id}`. Lines are sent in UTF-8. A chunk of any kind ends
-    early at about 4 MiB, and an exception fails all of it. Corrected options apply only to unread records, because a
-    retry sends the payloads that are stored in the journal. To read everything again, delete the job and replace its
-    output.
+    file for each result puts the message's id in place of `{id}`. Lines are sent in UTF-8. A chunk ends early at about
+    4 MiB, or at 16 MiB if it is a table from a Parquet file and `chunk` is given. An exception fails all of it. So does
+    a result above the server's `max_payload_bytes`, so choose a `chunk` whose result fits. Corrected options apply only
+    to unread records, because a retry sends the payloads that are stored in the journal. To read everything again,
+    delete the job and replace its output.
 
     **CSV.** PALM detects the line endings, and chooses the delimiter among comma, semicolon, tab and `|`. Columns match
     `types` and the function's fields whatever their case and spaces. In a `dict`, an empty cell is `""`. A sink warns

@@ -380,9 +380,8 @@ class Location:
         """Ask the system to begin writing a file to the disk, so that `sync` has less to wait for."""
         if self.is_local and sys.platform == "linux":
             with suppress(OSError), open(self.root + name, "rb") as file:
-                os.posix_fadvise(
-                    file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED
-                )  # pages that are being written stay cached
+                # The pages that are being written stay cached.
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def sync(self, name: str) -> None:
         """Wait until a file or directory is on disk."""

@@ -23,6 +23,8 @@ from palm.payloads.declared import StringForm
 _BATCH_ROWS = 1024
 _MAX_CHUNK_BATCH_ROWS = 16_384
 """The most rows that are read at once for chunks. A file's sizes do not show how far repeated values will expand."""
+_MAX_TABLE_BATCH_ROWS = 32_768
+"""The same for a table parameter, whose chunks may be larger."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -92,7 +94,8 @@ class ParquetRows:
     def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
         groups = map(self._file.metadata.row_group, range(self._file.num_row_groups))
         row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
-        wanted = min(max(chunk_rows, _BATCH_ROWS), _MAX_CHUNK_BATCH_ROWS)
+        max_rows = _MAX_TABLE_BATCH_ROWS if self._job_types.takes_tables() else _MAX_CHUNK_BATCH_ROWS
+        wanted = min(max(chunk_rows, _BATCH_ROWS), max_rows)
         return min(wanted, size_bytes // (row_bytes + 1) + 1)
 
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:

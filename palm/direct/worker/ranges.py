@@ -289,13 +289,13 @@ class RangeReader:
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int) -> Any:
         if self.has_new_chunks:
-            return reader.read_chunk(chunk_rows, chunks.CHUNK_BYTES)
+            return reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self.options, self._types))
         count = len(self._read_records(chunk_rows, BATCH_BYTES).lines)
         return reader.last_rows(count) if count else None
 
     def _payload_of(self, table: Any, is_unencoded: bool) -> bytes:
         # Only its encoding shows whether a large table exceeds the limit, as it would in an ordinary job.
-        if is_unencoded and len(payload := UnencodedTable.of(table)) < self._request.max_payload_bytes // 2:
+        if is_unencoded and len(payload := UnencodedTable.of(table)) < self._request.max_payload_bytes * 3 // 4:
             return payload
         return encode_table(table)
 
