@@ -210,8 +210,11 @@ class Attempt:
         subject = f"{urls} cannot be written"
         self._step.begin(subject, "writing")  # a map-reduce reads its tables from the sink too
         rest = Rest(self._request.split)
+        can_run_again = not self._instance.settings.traits.kind.maps  # a map-reduce has counted its blocks already
         for block in blocks:
             self._step.begin(subject, "writing")
+            if can_run_again and not outputs.reserve(block.rows):
+                block.outcomes[:] = [None] * len(block.outcomes)  # leave it to the next attempt
             rest.add(block)
             outputs.add(block.rows, block.outcomes)
             turn.is_full = outputs.is_full

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Sequence
 
 import msgspec
 
+from palm.core.limits import MAX_FRAME_BYTES
 from palm.direct.messages import Answer, Failed, FailedRow
 from palm.direct.worker.flat_rows import Fields
 from palm.direct.worker.outcomes import FLAT, SUCCESS_CLASSES, Outcome, classes_of
@@ -27,6 +28,9 @@ BATCH_ROWS = 8192
 
 FULL_ANSWER_ENTRIES, FULL_ANSWER_BYTES = 4096, 8 << 20
 """The number of failures and files, and the size of the failures, at which a split should end early."""
+
+MAX_FAILURE_BYTES = MAX_FRAME_BYTES * 7 // 8
+"""The limit on all failures, including the rows that end after the answer is full. An answer must fit in one frame."""
 
 Rejections = dict[int, str]
 """The reason of each sink that has rejected a row's results, by the sink's index."""
@@ -64,11 +68,24 @@ class Outputs:
         self._waiting_rows = 0
         self._waiting_bytes = 0
         self._failure_bytes = 0
+        self._reserved_bytes = 0
+        """The size of the payloads since the last write. Those whose results a sink rejects become failures."""
 
     @property
     def is_full(self) -> bool:
         entries = len(self._answer.failures) + len(self._answer.files)
         return entries >= FULL_ANSWER_ENTRIES or self._failure_bytes >= FULL_ANSWER_BYTES
+
+    def reserve(self, rows: Rows) -> bool:
+        """Keep room in the answer for the next block's payloads, in case they fail. Returns False if it has none."""
+        size_bytes = _payload_bytes(rows)
+        if self._failure_bytes + self._reserved_bytes + size_bytes > MAX_FAILURE_BYTES:
+            self._write_waiting()
+        # Without earlier failures any block is accepted, so that every attempt makes progress.
+        if self._failure_bytes and self._failure_bytes + size_bytes > MAX_FAILURE_BYTES:
+            return False
+        self._reserved_bytes += size_bytes
+        return True
 
     def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
         classes = classes_of(outcomes)
@@ -127,6 +144,7 @@ class Outputs:
     # -- results ------------------------------------------------------------------------------------------------------
 
     def _write_waiting(self) -> None:
+        self._reserved_bytes = 0
         blocks = self._waiting
         if not blocks:
             return
@@ -190,6 +208,12 @@ class Outputs:
         half = len(messages) // 2
         rejected = self._add_isolating(sink, messages[:half], first)
         return rejected + self._add_isolating(sink, messages[half:], first + half)
+
+
+def _payload_bytes(rows: Rows) -> int:
+    if rows.size_bytes:  # they are held by column, and encoding them would be slow
+        return rows.size_bytes
+    return sum(len(record if isinstance(record, bytes) else record.raw) for record in rows.records)
 
 
 def _results_in(messages: list[_Message]) -> list[bytes]:
