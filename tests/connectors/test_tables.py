@@ -115,11 +115,30 @@ def test_chunks_have_a_default_size(run: Runner, tmp_path: Path) -> None:
     assert sorted(written(tmp_path, "out.parquet")["rows"].to_pylist()) == [904, 2048, 2048]
 
 
-@pytest.mark.parametrize(("chunk", "rows"), [(None, [2, 4, 4, 4, 4]), (100, [2, 16])])
-def test_only_a_chosen_chunk_size_allows_sixteen_megabytes(run, tmp_path, chunk, rows):
-    pq.write_table(pa.table({"text": ["x" * 2**20] * 18}), tmp_path / "in.parquet")
+@pytest.mark.parametrize(
+    ("chunk", "columns", "rows"), [(None, 16, [2, 4, 4, 4, 4]), (100, 15, [2, 4, 4, 4, 4]), (100, 16, [2, 16])]
+)
+def test_only_a_chosen_chunk_of_a_wide_table_reaches_sixteen_megabytes(run, tmp_path, chunk, columns, rows):
+    numbers = {f"number{n}": range(18) for n in range(1, columns)}
+    pq.write_table(pa.table({"text": ["x" * 2**20] * 18, **numbers}), tmp_path / "in.parquet")
     run(Files(tmp_path / "in.parquet", chunk=chunk), "tables.size", into=Files(tmp_path / "out.parquet"))
     assert sorted(written(tmp_path, "out.parquet")["rows"].to_pylist()) == rows
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_an_oversized_table_names_a_remedy_that_works(sim, tmp_path, direct):
+    class Limited(Tables):
+        max_payload_bytes = 20_000
+
+    def failures_with(chunk):
+        source = Files(tmp_path / "in.parquet", chunk=chunk)
+        return list(sim.client().run(f"job{chunk}", source, "limited.tensors", direct=direct).failures())
+
+    sim.serve(Limited, name="limited", allow_files=[tmp_path])
+    pq.write_table(pa.table({"id": range(1000)}), tmp_path / "in.parquet")
+    [failure] = failures_with(1000)
+    assert "a new job with a smaller chunk=" in str(failure.error)
+    assert failures_with(250) == []
 
 
 def test_a_whole_file_arrives_unchanged(run: Runner, tmp_path: Path) -> None:

@@ -28,9 +28,12 @@ DEFAULT_TABLE_ROWS = 2048
 CHUNK_BYTES = 4 << 20
 """A chunk ends as soon as its records have this size."""
 
-LARGE_CHUNK_FACTOR = 4
-"""How many times as large a table from a Parquet file may be if the user has chosen its number of rows. Each chunk has
-a fixed cost for every column, which would otherwise be a seventh of a job on wide rows.
+WIDE_COLUMNS = 16
+WIDE_CHUNK_FACTOR = 4
+"""How many times as large a table with `WIDE_COLUMNS` or more may be if the user has chosen its number of rows.
+
+A chunk has a fixed cost for each column, which would otherwise be a seventh of such a job. A narrow table would gain
+little, and its result is often many times its size, as when texts get vectors.
 """
 
 ROW_FORMATS = ("csv", "jsonl", "parquet")
@@ -61,10 +64,10 @@ def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | N
     return options.chunk or (DEFAULT_TABLE_ROWS if sends_tables(format, types) else None)
 
 
-def parquet_chunk_bytes(options: ReadOptions, types: JobTypes) -> int:
+def parquet_chunk_bytes(options: ReadOptions, types: JobTypes, reader: ParquetRows) -> int:
     """Return the size at which a chunk of a Parquet file ends early."""
-    if options.chunk and types.takes_tables():
-        return LARGE_CHUNK_FACTOR * CHUNK_BYTES
+    if options.chunk and types.takes_tables() and reader.column_count >= WIDE_COLUMNS:
+        return WIDE_CHUNK_FACTOR * CHUNK_BYTES
     return CHUNK_BYTES
 
 
@@ -144,7 +147,7 @@ def payload_of(table: Any) -> bytes:
     size_bytes = table.nbytes
     # A small chunk would gain nothing. One with a huge row must meet the same limits as in a direct job.
     is_small = size_bytes < CHUNK_BYTES // 16
-    has_huge_row = size_bytes > (LARGE_CHUNK_FACTOR + 1) * CHUNK_BYTES
+    has_huge_row = size_bytes > (WIDE_CHUNK_FACTOR + 1) * CHUNK_BYTES
     return encode_table(table, compress=not is_small and not has_huge_row)
 
 

@@ -173,10 +173,10 @@ class Files(FileConnector):
 
     **Messages.** The id of a whole file is its path, starting at the glob's first wildcard, and a sink that writes one
     file for each result puts the message's id in place of `{id}`. Lines are sent in UTF-8. A chunk ends early at about
-    4 MiB, or at 16 MiB if it is a table from a Parquet file and `chunk` is given. An exception fails all of it. So does
-    a result above the server's `max_payload_bytes`, so choose a `chunk` whose result fits. Corrected options apply only
-    to unread records, because a retry sends the payloads that are stored in the journal. To read everything again,
-    delete the job and replace its output.
+    4 MiB, or at 16 MiB if `chunk` is given and it is a table from a Parquet file of 16 or more columns. An exception
+    fails all of it. Choose a `chunk` at which both it and its result fit in `max_payload_bytes`. Corrected options
+    apply only to unread records, because a retry sends the payloads that are stored in the journal. To read everything
+    again, delete the job and replace its output.
 
     **CSV.** PALM detects the line endings, and chooses the delimiter among comma, semicolon, tab and `|`. Columns match
     `types` and the function's fields whatever their case and spaces. In a `dict`, an empty cell is `""`. A sink warns

@@ -45,12 +45,14 @@ class ParquetRows:
     Attributes:
         types: The types of the file's columns.
         row_count: The number of the file's rows.
+        column_count: The number of its columns.
     """
 
     def __init__(self, name: str, file: BinaryIO, job_types: JobTypes, chunk: int | None) -> None:
         self._name = name
         self._file = _open_exactly(file)
         self.row_count: int = self._file.metadata.num_rows
+        self.column_count = len(self._file.schema_arrow)
         self._job_types = job_types
         self._chunk = chunk or 0
         self._next_row = 0
