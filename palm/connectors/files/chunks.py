@@ -28,9 +28,8 @@ DEFAULT_TABLE_ROWS = 2048
 CHUNK_BYTES = 4 << 20
 """A chunk ends as soon as its records have this size."""
 
-WIDE_COLUMNS = 16
 WIDE_CHUNK_FACTOR = 4
-"""How many times as large a table with `WIDE_COLUMNS` or more may be if the user has chosen its number of rows.
+"""How many times as large a chunk of a wide table may be if the user has chosen its number of rows.
 
 A chunk has a fixed cost for each column, which would otherwise be a seventh of such a job. A narrow table would gain
 little, and its result is often many times its size, as when texts get vectors.
@@ -64,9 +63,13 @@ def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | N
     return options.chunk or (DEFAULT_TABLE_ROWS if sends_tables(format, types) else None)
 
 
-def parquet_chunk_bytes(options: ReadOptions, types: JobTypes, reader: ParquetRows) -> int:
-    """Return the size at which a chunk of a Parquet file ends early."""
-    if options.chunk and types.takes_tables() and reader.column_count >= WIDE_COLUMNS:
+def parquet_chunk_bytes(options: ReadOptions, reader: ParquetRows) -> int:
+    """Return the size at which a chunk of a Parquet file ends early.
+
+    A direct job stores only the first line of a finished chunk, so a release that changes this size needs a new mark in
+    `palm.direct.chunk_marks`.
+    """
+    if options.chunk and reader.gives_wide_tables():
         return WIDE_CHUNK_FACTOR * CHUNK_BYTES
     return CHUNK_BYTES
 

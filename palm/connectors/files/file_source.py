@@ -183,7 +183,7 @@ class FileSource:
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
         current = self._current
-        table = reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self._options, self._types, reader), stop_row)
+        table = reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self._options, reader), stop_row)
         if table is not None:
             current.checksum = parquet_checksum.continued(current.checksum, current.records, table)
             current.records += len(table)

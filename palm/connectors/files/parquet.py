@@ -23,8 +23,9 @@ from palm.payloads.declared import StringForm
 _BATCH_ROWS = 1024
 _MAX_CHUNK_BATCH_ROWS = 16_384
 """The most rows that are read at once for chunks. A file's sizes do not show how far repeated values will expand."""
-_MAX_TABLE_BATCH_ROWS = 32_768
-"""The same for a table parameter, whose chunks may be larger."""
+_MAX_WIDE_BATCH_ROWS = 32_768
+"""The same for wide tables, whose chunks may be larger."""
+_MIN_WIDE_COLUMNS = 16
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
@@ -45,14 +46,13 @@ class ParquetRows:
     Attributes:
         types: The types of the file's columns.
         row_count: The number of the file's rows.
-        column_count: The number of its columns.
     """
 
     def __init__(self, name: str, file: BinaryIO, job_types: JobTypes, chunk: int | None) -> None:
         self._name = name
         self._file = _open_exactly(file)
         self.row_count: int = self._file.metadata.num_rows
-        self.column_count = len(self._file.schema_arrow)
+        self._column_count = len(self._file.schema_arrow)
         self._job_types = job_types
         self._chunk = chunk or 0
         self._next_row = 0
@@ -93,10 +93,13 @@ class ParquetRows:
         self._next_row += 0 if table is None else len(table)
         return table
 
+    def gives_wide_tables(self) -> bool:
+        return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
+
     def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
         groups = map(self._file.metadata.row_group, range(self._file.num_row_groups))
         row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
-        max_rows = _MAX_TABLE_BATCH_ROWS if self._job_types.takes_tables() else _MAX_CHUNK_BATCH_ROWS
+        max_rows = _MAX_WIDE_BATCH_ROWS if self.gives_wide_tables() else _MAX_CHUNK_BATCH_ROWS
         wanted = min(max(chunk_rows, _BATCH_ROWS), max_rows)
         return min(wanted, size_bytes // (row_bytes + 1) + 1)
 

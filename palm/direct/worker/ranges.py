@@ -289,7 +289,7 @@ class RangeReader:
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int) -> Any:
         if self.has_new_chunks:
-            return reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self.options, self._types, reader))
+            return reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self.options, reader))
         count = len(self._read_records(chunk_rows, BATCH_BYTES).lines)
         return reader.last_rows(count) if count else None
 
