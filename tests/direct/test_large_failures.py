@@ -19,11 +19,14 @@ ROW_BYTES = 10_000
 
 
 class Model(palm.RegisteredServer):
+    successes = 0
+
     @palm.function(concurrency=8)
     def row(self, row: dict) -> dict:
         time.sleep(0.01)  # so that several calls overlap
         if row["fate"] != "succeeds":
             raise ConnectionError("the model is down")
+        Model.successes += 1
         return {"id": row["id"]}
 
     @palm.function(concurrency=8)
@@ -73,6 +76,14 @@ def test_no_answer_exceeds_its_limit_and_every_row_ends_once(tmp_path_factory, f
         patch.setattr(Plan, "commit_answer", count_failures)
         check_job(sim, tmp_path_factory.mktemp("job"), function, fates, ROW_BYTES)
     assert max(failure_counts) <= 3
+
+
+def test_a_large_failure_repeats_no_successful_row(sim, tmp_path, monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_FAILURE_BYTES", 1.5 * ROW_BYTES)
+    monkeypatch.setattr(ranges, "BLOCK_ROWS", 1)
+    monkeypatch.setattr(Model, "successes", 0)
+    check_job(sim, tmp_path, "row", ["raises"] + ["succeeds"] * 5, ROW_BYTES)
+    assert Model.successes == 5
 
 
 @pytest.mark.long

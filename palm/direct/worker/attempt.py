@@ -213,7 +213,7 @@ class Attempt:
         can_run_again = not self._instance.settings.traits.kind.maps  # a map-reduce has counted its blocks already
         for block in blocks:
             self._step.begin(subject, "writing")
-            if can_run_again and not outputs.reserve(block.rows):
+            if can_run_again and not outputs.reserve(block.rows, block.outcomes):
                 block.outcomes[:] = [None] * len(block.outcomes)  # leave it to the next attempt
             rest.add(block)
             outputs.add(block.rows, block.outcomes)

@@ -76,13 +76,14 @@ class Outputs:
         entries = len(self._answer.failures) + len(self._answer.files)
         return entries >= FULL_ANSWER_ENTRIES or self._failure_bytes >= FULL_ANSWER_BYTES
 
-    def reserve(self, rows: Rows) -> bool:
+    def reserve(self, rows: Rows, outcomes: list[Outcome]) -> bool:
         """Keep room in the answer for the next block's payloads, in case they fail. Returns False if it has none."""
         size_bytes = _payload_bytes(rows)
         if self._failure_bytes + self._reserved_bytes + size_bytes > MAX_FAILURE_BYTES:
             self._write_waiting()
         # Without earlier failures any block is accepted, so that every attempt makes progress.
-        if self._failure_bytes and self._failure_bytes + size_bytes > MAX_FAILURE_BYTES:
+        fits = not self._failure_bytes or self._failure_bytes + size_bytes <= MAX_FAILURE_BYTES
+        if not fits and self._expects_failure(outcomes):
             return False
         self._reserved_bytes += size_bytes
         return True
@@ -114,6 +115,14 @@ class Outputs:
             sink.flush()
 
     # -- failures -----------------------------------------------------------------------------------------------------
+
+    def _expects_failure(self, outcomes: list[Outcome]) -> bool:
+        """A call may have side effects, so one that has succeeded is repeated only if a rejection is likely."""
+        if not classes_of(outcomes) <= SUCCESS_CLASSES:
+            return True
+        if self._sinks and self._types.returns_tables():  # no hint settles their columns
+            return True
+        return any(row.rejected for row in self._answer.failures)
 
     def _separate_failures(self, rows: Rows, outcomes: list[Outcome]) -> _Succeeded:
         indexes = []
