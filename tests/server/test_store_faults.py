@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.scenario.run.store_load import StoreLoad
@@ -73,8 +73,12 @@ def assert_linearizable(faults: list[Fault], seed: int, *, durable: bool) -> Non
         kernel.run_until(lambda: all(load.has_ended for load in loads), 400 * NS)
         assert all(load.has_ended for load in loads), "the store must serve after the faults end"
         seen = [operation for load in loads for operation in load.all_operations()]
-        assert sum(operation.returned is not None for operation in seen) >= 60
-        assert linearizable(seen).holds, "the history is not linearizable, or the search gave up"
+        answered = [operation for operation in seen if operation.returned is not None]
+        assert len(answered) >= 60
+        # An unanswered write may never have happened, so an order of the others is proof enough. Try that first,
+        # because a full disk can fail more writes than the search can arrange.
+        holds = linearizable(answered).holds or linearizable(seen).holds
+        assert holds, "the history is not linearizable, or the search gave up"
 
 
 @settings(max_examples=scaled(12), deadline=None)
@@ -87,6 +91,9 @@ def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None
 
 
 @settings(max_examples=scaled(12), deadline=None)
+@example(
+    [Fault("crash", 1.0, 7.65, "kv[2]"), Fault("crash", 1.09, 0.5, "kv[0]"), Fault("full", 1.0, 4.35, "kv[1]")], 167
+)
 @given(st.lists(on_disks, max_size=8), st.integers(0, 2**32))
 @pytest.mark.long
 def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
