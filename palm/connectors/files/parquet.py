@@ -26,6 +26,7 @@ _MAX_CHUNK_BATCH_ROWS = 16_384
 _MAX_WIDE_BATCH_ROWS = 32_768
 """The same for wide tables, whose chunks may be larger."""
 _MIN_WIDE_COLUMNS = 16
+"""This decides where chunks end, so read `chunks.parquet_chunk_bytes` before changing it."""
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 """The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
