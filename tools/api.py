@@ -51,7 +51,7 @@ MODULE_TOPICS = {
     "Payloads, journals and file jobs": "payloads journal connectors direct",
     "Rules of tasks": "tasks django",
     "Commands and limits": "cli.run cli.restart cli.gateway cli.health cli.dlq cli.secure cli.registry "
-    "cli.simulate cli.options cli.job cli.check server.other_languages core.limits",
+    "cli.simulate.command cli.options cli.job cli.check.command server.other_languages core.limits",
     "Dashboard and metrics": "cli.ps cli.why cli.job_status gateway.page gateway.metrics",
     "The gateway": "gateway.app gateway.problems gateway.upload gateway.tasks gateway.task_access gateway.redaction "
     "gateway.memory",

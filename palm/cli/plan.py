@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from palm.cli.options import add_json_option
 from palm.cli.output_files import atomic_text_file
 from palm.cli.parser import CommandParser
-from palm.cli.simulate import jobs_option, seeds_option
+from palm.cli.simulate.command import jobs_option, seeds_option
 from palm.errors import ScenarioError, did_you_mean
 from palm.net.system.machine import cores
 

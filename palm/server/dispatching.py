@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import new_core
-from palm.tasks.dispatcher import Dispatcher
+from palm.tasks.dispatch.dispatcher import Dispatcher
 
 
 def start_dispatcher(instance: ServerInstance, context: ProcessContext) -> None:

@@ -17,11 +17,11 @@ from palm.errors import HandlerFailed, PalmError
 from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
-from palm.tasks.claims import HAS_LIMIT, Claims, earliest_ready_at
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
+from palm.tasks.dispatch.claims import HAS_LIMIT, Claims, earliest_ready_at
+from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.django_rates import Rates
 from palm.tasks.names import IS_DJANGO, task_name
-from palm.tasks.outcomes import Claim, Crashed, Failed, Outcome
 from palm.tasks.records import Lane
 from palm.tasks.transaction import TaskTransaction
 

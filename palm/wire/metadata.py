@@ -75,7 +75,7 @@ class Metadata(NamedTuple):
     part: int | None = None
     """For a task that was split before `first_stage`, the position of this part. The ID already includes it."""
     fence: bytes = b""
-    """Names a task's claim, as `palm.tasks.progress` describes. It is empty for any other message."""
+    """Names a task's claim, as `palm.tasks.dispatch.progress` describes. It is empty for any other message."""
     progress: bytes = b""
     """The JSON that the stage `progress_stage` of a task had stored when the task was claimed."""
     progress_stage: int = 0

@@ -7,7 +7,7 @@ import argparse
 import json
 import sys
 
-from palm.cli.check_loading import load_subject
+from palm.cli.check.loading import load_subject
 from palm.cli.loading import program_of
 from palm.testing.checker.calls import Call
 from palm.testing.checker.checker import Checker

@@ -35,7 +35,7 @@ CONNECT = {"sqlite": "sqlite3.connect('app.db', isolation_level=None)", "postgre
 READ, WRITE = "SELECT n FROM c", "UPDATE c SET n = {}"
 OUTCOMES = """
 import json, sys
-from palm.cli.check_loading import load_subject
+from palm.cli.check.loading import load_subject
 from palm.cli.loading import program_of
 from palm.testing.checker.calls import Call, Workload
 from palm.testing.checker.guard import Guard

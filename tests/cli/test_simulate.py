@@ -15,7 +15,7 @@ import pytest
 from rich.console import Console
 
 from palm.cli.main import main
-from palm.cli.simulate_sweep import progress_bar
+from palm.cli.simulate.sweep import progress_bar
 
 ROOT = Path(__file__).parents[2]
 SHRINKING = ["--shrink", "--json", "--jobs", "1", "--shrink-for", "600"]

@@ -157,7 +157,7 @@ def test_guard_command_exits_with_3_and_gives_the_location(
     folder: Path, checker: DeterminismChecker, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The output has the replay command, both events, the source location and a fix."""
-    monkeypatch.setattr("palm.cli.simulate_guard.DeterminismChecker", lambda: nullcontext(checker))  # already running
+    monkeypatch.setattr("palm.cli.simulate.guard.DeterminismChecker", lambda: nullcontext(checker))  # already running
     path = scenario(folder, "address")
     assert main(["simulate", str(path), "--guard"]) == 3
     first, second, *rest = capsys.readouterr().out.splitlines()

@@ -36,7 +36,7 @@ PRELOADED = {
     "simulator": (
         "pytest",
         "palm.cli.main",
-        "palm.cli.simulate",
+        "palm.cli.simulate.command",
         "palm.public",
         "palm.testbed.process",
         "palm.testing.simulate",

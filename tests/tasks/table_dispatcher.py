@@ -13,9 +13,10 @@ import pytest
 
 from palm.journal.sqlite import SqliteConnection
 from palm.ports.journal import Journal
-from palm.tasks import blocking, notices, timers
-from palm.tasks.claims import Claims
-from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks import blocking, notices
+from palm.tasks.dispatch import timers
+from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.roster import Roster
 from palm.tasks.transaction import TaskTransaction, task_transaction
 

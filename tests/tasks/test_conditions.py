@@ -13,7 +13,7 @@ from palm.cli.main import main
 from palm.core.message import StoredRetry
 from palm.errors import SNOOZED, BadRequest
 from palm.journal.urls import open_journal
-from palm.tasks.outcomes import Failed
+from palm.tasks.dispatch.outcomes import Failed
 from palm.testing import Simulation, simulate
 from tests.released.test_together import released, releases_from
 from tests.support.cluster import wait_until

@@ -14,8 +14,8 @@ from palm.errors import BadRequest
 from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.tasks import blocking
-from palm.tasks.claims import Claims
-from palm.tasks.outcomes import Finished
+from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.outcomes import Finished
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.requests import NewTask, request_for
 from palm.tasks.table import TaskTable

@@ -25,12 +25,13 @@ from palm.errors import SNOOZED, BadRequest
 from palm.journal.pool import PooledJournal
 from palm.journal.urls import open_journal
 from palm.ports.journal import Journal, Transaction
-from palm.tasks import blocking, counts, explanations, timers
+from palm.tasks import blocking, counts, explanations
 from palm.tasks.compensations import Compensation
 from palm.tasks.counts import Backlog
+from palm.tasks.dispatch import timers
+from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
+from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.notices import work_channel
-from palm.tasks.outcomes import Claim, Crashed, Failed, Finished, Outcome, Released, Unstarted
-from palm.tasks.progress import ProgressReports
 from palm.tasks.records import SCHEDULE_KEY, Lane, queue_for
 from palm.tasks.requests import KEEP_S, NewTask, request_for
 from palm.tasks.schedules import Schedules

@@ -15,9 +15,9 @@ import pytest
 import palm
 from palm.cli.main import main
 from palm.journal.urls import open_journal
-from palm.tasks.claims import Claims
-from palm.tasks.outcomes import Finished
-from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.outcomes import Finished
+from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.table import TaskTable
 from palm.tasks.transaction import task_transaction

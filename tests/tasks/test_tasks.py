@@ -12,7 +12,7 @@ import pytest
 import palm
 from palm.errors import BadRequest
 from palm.sim.user_code.system.import_time import EPOCH_NS
-from palm.tasks import timers
+from palm.tasks.dispatch import timers
 from palm.testing import Simulation, simulate
 from tests.tasks.mail import BROKEN, RUNS, Mail, ran
 

@@ -18,7 +18,7 @@ import palm
 from palm.errors import BadRequest
 from palm.journal.urls import open_journal
 from palm.tasks import blocking
-from palm.tasks.claims import Claims
+from palm.tasks.dispatch.claims import Claims
 from palm.tasks.records import Lane, queue_for
 from palm.tasks.transaction import task_transaction
 from palm.testing import Simulation, simulate

@@ -37,9 +37,7 @@ class SharedResources(Protocol):
 
 
 class TaskDispatcher(Protocol):
-    """The part of `palm.tasks.dispatcher.Dispatcher` that a process needs in order to wait for its background
-    tasks at shutdown.
-    """
+    """The part of a `Dispatcher` that a process needs in order to wait for its background tasks at shutdown."""
 
     is_busy: bool
 

@@ -12,7 +12,8 @@ import pytest
 
 from palm import Files, Merge, Query, RecordBatch, RegisteredServer, Table, TimedServer
 from palm.errors import BadRequest, JobChanged, UnreadableRecord
-from palm.named_jobs import merge_partitions, queues
+from palm.named_jobs import queues
+from palm.named_jobs.merge import partitions as merge_partitions
 from palm.testing import simulate
 from tests.named_jobs.streams.test_timers import Schedule, results
 

@@ -16,12 +16,12 @@ from palm.core.peers.link import Link
 from palm.core.route import Branching, Route, Stage
 from palm.errors import JobCancelled, NoSuchFunction, PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.tasks.local_runner import UNLIMITED_SLOTS
-from palm.tasks.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
-from palm.tasks.pace import MAX_AHEAD
+from palm.tasks.dispatch.local_runner import UNLIMITED_SLOTS
+from palm.tasks.dispatch.outcomes import Claim, ClaimId, Failed, Outcome, Unstarted, counted_as
+from palm.tasks.dispatch.pace import MAX_AHEAD
+from palm.tasks.dispatch.route_job import RouteJob
 from palm.tasks.records import Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Member
-from palm.tasks.route_job import RouteJob
 from palm.wire.client_record import RouteCounts
 
 IDLE_TIMEOUT_NS = 10_000_000_000

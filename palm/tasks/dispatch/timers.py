@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from math import inf, nextafter
 
-from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.snoozes import IS_SNOOZED, Snoozes
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
-from palm.tasks.snoozes import IS_SNOOZED, Snoozes
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 

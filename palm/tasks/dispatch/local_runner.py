@@ -20,8 +20,17 @@ from palm.payloads.declared import StringForm, convert
 from palm.runtime.run_queue import SlotRequest
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
-from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, Unstarted, outcome_of_failure
-from palm.tasks.pace import Pace
+from palm.tasks.dispatch.outcomes import (
+    Claim,
+    ClaimId,
+    Failed,
+    Finished,
+    Outcome,
+    Released,
+    Unstarted,
+    outcome_of_failure,
+)
+from palm.tasks.dispatch.pace import Pace
 from palm.tasks.records import Lane
 from palm.tasks.roster import Claimable
 

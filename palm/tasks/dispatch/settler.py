@@ -8,7 +8,8 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Callable, Collection
 
-from palm.tasks import blocking, conditions, timers
+from palm.tasks import blocking, conditions
+from palm.tasks.dispatch import timers
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
 

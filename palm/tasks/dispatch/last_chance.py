@@ -9,8 +9,8 @@ import time
 from math import inf
 from typing import Callable, Collection
 
-from palm.tasks.claims import MAX_CRASHES, Claims
-from palm.tasks.outcomes import Claim, ClaimId
+from palm.tasks.dispatch.claims import MAX_CRASHES, Claims
+from palm.tasks.dispatch.outcomes import Claim, ClaimId
 from palm.tasks.records import Lane
 from palm.tasks.transaction import TaskTransaction
 

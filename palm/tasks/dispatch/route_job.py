@@ -18,8 +18,17 @@ from palm.messaging.payloads import form_of_results
 from palm.payloads.declared import StringForm, convert
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.checks import dead_end_error
-from palm.tasks.outcomes import Claim, ClaimId, Failed, Finished, Outcome, Released, Unstarted, outcome_of_failure
-from palm.tasks.pace import Pace
+from palm.tasks.dispatch.outcomes import (
+    Claim,
+    ClaimId,
+    Failed,
+    Finished,
+    Outcome,
+    Released,
+    Unstarted,
+    outcome_of_failure,
+)
+from palm.tasks.dispatch.pace import Pace
 from palm.tasks.records import Lane
 from palm.wire.metadata import encode_task_metadata
 

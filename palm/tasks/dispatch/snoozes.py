@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from math import inf
 
-from palm.tasks.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 

@@ -29,7 +29,7 @@ def run_on_real_processes(
 
     Raises ScenarioError if an option is not supported on real processes.
     """
-    from palm.cli.simulate_sweep import worst_exit_code
+    from palm.cli.simulate.sweep import worst_exit_code
     from palm.testbed.run import run_real
 
     for option in SIMULATOR_ONLY:
@@ -69,7 +69,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     """Run the scenario in the simulator and on real processes, and return the exit code for the worse of the two
     results.
     """
-    from palm.cli.simulate_sweep import worst_exit_code
+    from palm.cli.simulate.sweep import worst_exit_code
     from palm.scenario.run.simulation import run
     from palm.testbed.compare import checks_side_by_side, measurements
     from palm.testbed.run import run_real
@@ -106,7 +106,7 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
 
 
 def _show(result: RealResult, path: str, scale: float) -> None:
-    from palm.cli.verdict import print_checks
+    from palm.cli.simulate.verdict import print_checks
 
     print_text(f"palm simulate {path} --seed {result.seed} --world real{_scale_option(scale)}")
     print_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)

@@ -10,7 +10,7 @@ from palm.core.route import Route
 from palm.errors import SNOOZED, FateUnknown, PalmError, with_definite
 from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
-from palm.tasks.progress import DIGEST_BYTES, FENCE
+from palm.tasks.dispatch.progress import DIGEST_BYTES, FENCE
 from palm.tasks.records import Lane
 from palm.wire.failure import decode_failure
 from palm.wire.metadata import encode_task_metadata

@@ -42,25 +42,25 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices
-from palm.tasks.claims import SUSPECT_CRASHES, Claims
+from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
+from palm.tasks.dispatch.held_claims import HeldClaims
+from palm.tasks.dispatch.last_chance import LastChance
+from palm.tasks.dispatch.local_runner import LocalRunner, Offer
+from palm.tasks.dispatch.outcomes import Claim, Failed, fate_unknown_error
+from palm.tasks.dispatch.placement import Placement
+from palm.tasks.dispatch.progress import ProgressReports
+from palm.tasks.dispatch.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.remote_runner import Plan, RemoteRunner
+from palm.tasks.dispatch.settler import Settler
+from palm.tasks.dispatch.sweep_timer import SweepTimer
+from palm.tasks.dispatch.timers import DueTimer
+from palm.tasks.dispatch.watchdog import Watchdog
 from palm.tasks.django_tasks import DjangoTasks
-from palm.tasks.held_claims import HeldClaims
-from palm.tasks.last_chance import LastChance
-from palm.tasks.local_runner import LocalRunner, Offer
-from palm.tasks.outcomes import Claim, Failed, fate_unknown_error
-from palm.tasks.placement import Placement
-from palm.tasks.progress import ProgressReports
-from palm.tasks.ready_lanes import ReadyLanes
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
-from palm.tasks.remote_runner import Plan, RemoteRunner
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, LEASE_S, Roster
 from palm.tasks.schedules import correct_schedules
-from palm.tasks.settler import Settler
-from palm.tasks.sweep_timer import SweepTimer
 from palm.tasks.table import later_servers
-from palm.tasks.timers import DueTimer
 from palm.tasks.transaction import TaskTransaction, task_transaction
-from palm.tasks.watchdog import Watchdog
 
 JOURNAL_TIMEOUT_S = 60.0
 """How long to wait for a silent database before reconnecting, in case it is a frozen primary that has been replaced."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from palm.named_jobs.connector import FileConnector, RecordBatch
 from palm.named_jobs.iterator_source import IterableSource
-from palm.named_jobs.merge_feed import Feed
+from palm.named_jobs.merge.feed import Feed
 from palm.named_jobs.partition_states import PartitionStates, reported_ends, states_after
 from palm.named_jobs.progress import CaughtUp
 from palm.named_jobs.stalls import MAX_STALL_BESIDE_LIVE_S, MAX_STALL_S

@@ -18,10 +18,10 @@ from math import inf
 from typing import NamedTuple
 
 from palm.errors import PalmError
-from palm.tasks.claims import Claims
+from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.outcomes import Claim
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.notices import lane_tag
-from palm.tasks.outcomes import Claim
 from palm.tasks.records import Lane
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 

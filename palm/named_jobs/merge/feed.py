@@ -19,7 +19,7 @@ from palm.named_jobs.connector import JobContext, RecordBatch, Source
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
-from palm.named_jobs.merge_payloads import wrap_payloads
+from palm.named_jobs.merge.payloads import wrap_payloads
 from palm.named_jobs.records import Snapshot
 from palm.named_jobs.stalls import ReadTimer
 from palm.named_jobs.unreadable import Unreadable

@@ -16,8 +16,8 @@ from palm.named_jobs.connector import Connector, FileConnector, JobContext, Reco
 from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.iterable_sources import SequenceSource, description_of, source_of
 from palm.named_jobs.iterator_source import IterableSource
-from palm.named_jobs.merge_feed import Feed, FeedPosition
-from palm.named_jobs.merge_partitions import FeedPartitions
+from palm.named_jobs.merge.feed import Feed, FeedPosition
+from palm.named_jobs.merge.partitions import FeedPartitions
 from palm.named_jobs.partition_states import PartitionStates
 from palm.named_jobs.progress import CaughtUp
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Collection, Mapping
 
-from palm.tasks.claims import Claims
-from palm.tasks.outcomes import ClaimId, Failed, Finished, Outcome, Released
+from palm.tasks.dispatch.claims import Claims
+from palm.tasks.dispatch.outcomes import ClaimId, Failed, Finished, Outcome, Released
 from palm.tasks.transaction import TaskTransaction
 
 

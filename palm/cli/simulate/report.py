@@ -20,7 +20,7 @@ def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[S
 
     Raises ScenarioError if more than one run is requested, and OSError if the file cannot be written.
     """
-    from palm.cli.verdict import as_json, print_result
+    from palm.cli.simulate.verdict import as_json, print_result
     from palm.lab.report import FrameLog, page
     from palm.scenario.run.simulation import run
     from palm.server.traced_calls import record_timeline

@@ -9,8 +9,8 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Iterator, Sequence
 
 from palm.cli.output import print_text
-from palm.cli.simulate_shrink import save_random_faults, shrink_failure, shrink_simulator_error
-from palm.cli.verdict import as_json, print_result
+from palm.cli.simulate.shrink import save_random_faults, shrink_failure, shrink_simulator_error
+from palm.cli.simulate.verdict import as_json, print_result
 from palm.lab.sweep import SweepOutcome, SweepTask, sweep
 from palm.scenario.checks.coverage import Coverage
 

@@ -184,8 +184,8 @@ def run(args: argparse.Namespace) -> int:
 def _check(args: argparse.Namespace) -> int:
     if find_spec("hypothesis") is None:
         raise BadRequest("this command needs Hypothesis: install PALM with its extra `testing`")
-    from palm.cli import check_report
-    from palm.cli.check_loading import load_subject
+    from palm.cli.check import report as check_report
+    from palm.cli.check.loading import load_subject
     from palm.testing.checker.checker import Checker
     from palm.testing.checker.guard import Guard
     from palm.testing.checker.trials import Trials

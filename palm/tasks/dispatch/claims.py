@@ -18,8 +18,8 @@ from palm.core.limits import WINDOW_BYTES
 from palm.errors import DeadLettered, FateUnknown
 from palm.ports.journal import Row
 from palm.tasks import blocking
+from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.notices import CHECK
-from palm.tasks.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
 from palm.tasks.states import IS_NOT_NEEDED
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column

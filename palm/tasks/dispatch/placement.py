@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Mapping, Sequence
 
+from palm.tasks.dispatch.remote_runner import Plan
 from palm.tasks.records import Lane
-from palm.tasks.remote_runner import Plan
 from palm.tasks.roster import Claimable, Member, Roster, can_claim
 
 

@@ -96,14 +96,14 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run the scenarios, and return the exit code for the worst result among them."""
-    from palm.cli.simulate_report import write_report
-    from palm.cli.simulate_shrink import DEFAULT_SHRINK_S
-    from palm.cli.simulate_sweep import run_sweep, worst_exit_code
+    from palm.cli.simulate.report import write_report
+    from palm.cli.simulate.shrink import DEFAULT_SHRINK_S
+    from palm.cli.simulate.sweep import run_sweep, worst_exit_code
     from palm.lab.sweep import SweepTask, derived_seeds
     from palm.scenario.scenario import load
 
     if args.scenario == ["-"]:
-        from palm.cli.simulate_stdin import serve_requests
+        from palm.cli.simulate.stdin import serve_requests
 
         return serve_requests()
     try:
@@ -122,7 +122,7 @@ def run(args: argparse.Namespace) -> int:
                 seeds = derived_seeds(args.base, scenario.name, seeds)
             tasks += [SweepTask(path, seed) for seed in seeds]
         if args.world == "real" or args.compare:
-            from palm.cli.simulate_real import run_on_real_processes
+            from palm.cli.simulate.real import run_on_real_processes
 
             return run_on_real_processes(args, scenarios, tasks)
         if args.etcd != "local":
@@ -134,7 +134,7 @@ def run(args: argparse.Namespace) -> int:
         if args.trace and (args.guard or args.html is not None):
             print_notice("simulate", "no trace is written, because --trace has no effect with --guard or --html")
         if args.guard:
-            from palm.cli.simulate_guard import check_determinism
+            from palm.cli.simulate.guard import check_determinism
 
             return check_determinism(tasks, as_json=args.json)
         if args.html is not None:
@@ -155,7 +155,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _score(args: argparse.Namespace) -> int:
-    from palm.cli.simulate_score import run_score
+    from palm.cli.simulate.score import run_score
 
     seeds = len(args.seeds) if args.seeds is not None else 3
     jobs = args.jobs or cores()
@@ -163,8 +163,8 @@ def _score(args: argparse.Namespace) -> int:
 
 
 def _run_one(args: argparse.Namespace, scenario: Scenario, task: SweepTask, trace: IO[str] | None) -> int:
-    from palm.cli.simulate_shrink import DEFAULT_SHRINK_S, save_random_faults, shrink_failure
-    from palm.cli.verdict import as_json, print_result
+    from palm.cli.simulate.shrink import DEFAULT_SHRINK_S, save_random_faults, shrink_failure
+    from palm.cli.simulate.verdict import as_json, print_result
     from palm.scenario.checks.verdict import Verdict
     from palm.scenario.run.simulation import RunFailed
     from palm.scenario.run.simulation import run as run_scenario
