@@ -28,36 +28,6 @@ nox.options.default_venv_backend = "uv|virtualenv"
 PYTEST = ("pytest", "-p", "no:anyio", "-p", "no:django")
 """The two plugins would slow down every test, and none needs them."""
 
-QUICK_TESTS = {
-    "cli": "tests/cli/test_mistakes.py",
-    "client": "tests/client/test_outcomes.py",
-    "connectors": "tests/connectors/test_csv_types.py",
-    "core": "tests/core/test_client.py",
-    "demo": "tests/cli/test_demo.py::test_outline_and_score_count_functions_and_branches",
-    "dev_registry": "tests/dev_registry/test_registry.py::test_restarted_registry_reuses_no_lease_id_or_revision",
-    "direct": "tests/direct/test_cutting.py",
-    "django": "tests/tasks/test_django_tasks.py",
-    "fake_etcd": "tests/fake_etcd/test_watch.py",
-    "gateway": "tests/gateway/test_problems.py",
-    "journal": "tests/conformance/test_journal_checkpoints.py",
-    "lab": "tests/lab/test_calibrate.py",
-    "messaging": "tests/messaging/test_dead_letters.py",
-    "named_jobs": "tests/named_jobs/test_waiting.py",
-    "net": "tests/net/test_executor.py",
-    "payloads": "tests/payloads/test_value_errors.py",
-    "ports": "tests/conformance/test_transport_sim.py",
-    "process": "tests/process/test_other_languages.py",
-    "runtime": "tests/runtime/test_invoker.py",
-    "scenario": "tests/scenario/test_guarantees.py",
-    "server": "tests/server/test_timeouts.py",
-    "sim": "tests/sim/test_kernel.py",
-    "tasks": "tests/tasks/test_retries.py",
-    "testbed": "tests/testbed/test_proxy.py",
-    "testing": "tests/testing/test_async_client.py",
-    "wire": "tests/wire/test_fragments.py",
-}
-"""For each package of PALM, tests that take a few seconds at most and need no service."""
-
 CANCELLATION_TESTS = ("*cancel*", "stop_*", "nested_*", "abandoned_*", "awaited_tasks", "timeouts", "coroutine_loop")
 """Patterns for the names of their files, after `test_`."""
 
@@ -140,14 +110,6 @@ def files_matching(pattern: re.Pattern[str]) -> list[str]:
 
 def scenario_files() -> list[str]:
     return [str(path) for path in sorted(Path("scenarios").rglob("*.yaml")) if "found" not in path.parts]
-
-
-@nox.session
-def quick(session: nox.Session) -> None:
-    """Lint, and test a sample of every package without services, in about a minute."""
-    prepare(session)
-    tests = (*PYTEST, "--quiet", "-m", "not long", *QUICK_TESTS.values(), *session.posargs)
-    run_each(session, [("ruff", "check"), ("ruff", "format", "--check"), tests])
 
 
 @nox.session(venv_backend="none")

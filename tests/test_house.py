@@ -16,7 +16,6 @@ from pathlib import Path
 import grimp
 import pytest
 
-from noxfile import QUICK_TESTS
 from tests.support.type_check import run_mypy
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -207,9 +206,3 @@ def test_broad_excepts_have_a_reason() -> None:
 def test_scenarios_say_what_they_prove() -> None:
     scenarios = [path for path in own_files() if path.suffix == ".yaml" and path.is_relative_to(ROOT / "scenarios")]
     assert [path.name for path in scenarios if not path.read_text().startswith("# ")] == []
-
-
-def test_quick_session_has_tests_of_every_package() -> None:
-    assert set(QUICK_TESTS) == {path.parent.name for path in ROOT.glob("palm/*/__init__.py")}
-    for file, _, name in (test.partition("::") for test in QUICK_TESTS.values()):
-        assert f"def {name}" in (ROOT / file).read_text()
