@@ -16,8 +16,8 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from palm.connectors.files.csv_cells import Spellings
-from palm.connectors.files.csv_rows import FileDecisions, Survey
+from palm.connectors.files.formats.csv_cells import Spellings
+from palm.connectors.files.formats.csv_rows import FileDecisions, Survey
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.direct.splits import InputSplit, Slice, WrittenFile, WrittenTable
 from palm.errors import BadRequest

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from palm.connectors.files.locations import FileInfo
+from palm.connectors.files.storage.locations import FileInfo
 
 
 class Position(Struct, frozen=True):

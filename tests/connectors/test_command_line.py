@@ -15,7 +15,7 @@ import pytest
 
 from palm import RegisteredServer
 from palm.cli.main import main
-from palm.connectors.files import merge_progress
+from palm.connectors.files.sink import merge_progress
 from palm.named_jobs.jobs import NamedJobs
 from tests.support.cluster import Cluster
 from tests.support.etcd import free_ports

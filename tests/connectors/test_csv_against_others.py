@@ -16,10 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
-from palm.connectors.files import file_source, readers
-from palm.connectors.files.csv_rows import CsvRows
-from palm.connectors.files.csv_writer import CsvWriter, NewColumn, decode_rows
-from palm.connectors.files.writers import write_file
+from palm.connectors.files.formats import readers
+from palm.connectors.files.formats.csv_rows import CsvRows
+from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn, decode_rows
+from palm.connectors.files.formats.writers import write_file
+from palm.connectors.files.source import file_source
 from palm.named_jobs.unreadable import Unreadable
 from tests.connectors.generation import generated
 from tests.connectors.test_reading_files import read

@@ -14,8 +14,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
-from palm.connectors.files.csv_writer import CsvWriter
-from palm.connectors.files.text import SAMPLE_BYTES
+from palm.connectors.files.formats.csv_writer import CsvWriter
+from palm.connectors.files.formats.text import SAMPLE_BYTES
 from tests.connectors.test_reading_files import read, records
 
 

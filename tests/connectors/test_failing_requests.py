@@ -171,7 +171,7 @@ def test_the_files_of_other_jobs_cost_few_requests(s3, client, monkeypatch, capl
     monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "2")
     for number in range(80):
         s3.put("out/" + old.format(id=f"abcdef12-{359_000_000_000 + number}"), b"1\n")
-    monkeypatch.setattr("palm.connectors.files.folder_layout._SAMPLE_NAMES", 2)
+    monkeypatch.setattr("palm.connectors.files.sink.folder_layout._SAMPLE_NAMES", 2)
     requests = []
     s3.refusal = requests.append
     client.run("job", [b"1"], "letters.echo", into=s3.files(f"out/{new}"))
@@ -187,7 +187,7 @@ def test_a_missing_bucket_is_not_created(s3, client):
 
 
 def test_a_missing_bucket_does_not_finish_a_source(s3, monkeypatch):
-    monkeypatch.setattr("palm.connectors.files.file_source.BATCH_RECORDS", 1)
+    monkeypatch.setattr("palm.connectors.files.source.file_source.BATCH_RECORDS", 1)
     _, position = read(s3.files("team/in"), batches=1)
     s3.bucket = "shoop"
     for start in (None, position):
@@ -228,8 +228,8 @@ def test_a_recursive_wildcard_reads_keys_with_repeated_slashes(s3):
 
 
 def test_an_object_that_is_replaced_within_a_second_is_not_mixed_with_its_successor(s3, monkeypatch):
-    monkeypatch.setattr("palm.connectors.files.file_source.BATCH_RECORDS", 1)
-    monkeypatch.setattr("palm.connectors.files.locations._TIME_FIELDS", ())
+    monkeypatch.setattr("palm.connectors.files.source.file_source.BATCH_RECORDS", 1)
+    monkeypatch.setattr("palm.connectors.files.storage.locations._TIME_FIELDS", ())
     s3.put("live.txt", b"a\na\n")
     _, position = read(s3.files("live.txt"), batches=1)
     s3.put("live.txt", b"b\nb\n")
@@ -244,7 +244,7 @@ def numbers_file(request):
 
 @pytest.mark.parametrize("stays_down", [False, True])
 def test_a_web_server_that_fails_has_not_removed_its_file(stays_down, monkeypatch):
-    monkeypatch.setattr("palm.connectors.files.file_source.BATCH_RECORDS", 1)
+    monkeypatch.setattr("palm.connectors.files.source.file_source.BATCH_RECORDS", 1)
     with serving(service := Service(numbers_file)) as url:
         files = Files(f"{url}/numbers.txt?signature=secret")
         _, position = read(files, batches=1)
@@ -303,7 +303,7 @@ def test_a_recursive_wildcard_warns_of_a_linked_folder_and_reads_nothing_twice(d
 
 @pytest.mark.parametrize("pattern", ["", "*/*/*.txt", "**/*.txt"])
 def test_a_missing_directory_does_not_finish_a_source(days, pattern, monkeypatch):
-    monkeypatch.setattr("palm.connectors.files.file_source.BATCH_RECORDS", 1)
+    monkeypatch.setattr("palm.connectors.files.source.file_source.BATCH_RECORDS", 1)
     _, position = read(Files(days / pattern), batches=1)
     unmounted = days.rename(days.parent / "unmounted")
     with pytest.raises(ConnectorError, match="does not exist"):

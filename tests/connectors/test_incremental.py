@@ -15,8 +15,8 @@ import pytest
 
 import palm
 from palm import ConnectorError, Files, JobChanged, Merge, Table
-from palm.connectors.files import file_source
-from palm.connectors.files.locations import Location
+from palm.connectors.files.source import file_source
+from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, UnreadableRecord
 from palm.testing import explore
 

@@ -12,9 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files import merge_progress, parquet_writer, writers
-from palm.connectors.files.csv_writer import CsvWriter, NewColumn
-from palm.connectors.files.parquet_writer import choose_schema, folder_tables, write_parquet, write_tables
+from palm.connectors.files.formats import parquet_writer, writers
+from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.formats.parquet_writer import choose_schema, folder_tables, write_parquet, write_tables
+from palm.connectors.files.sink import merge_progress
 from palm.core.route import parse_route
 from palm.errors import ResultRejected
 from palm.named_jobs.job_types import JobTypes

@@ -19,7 +19,7 @@ import pyarrow.parquet
 import pytest
 
 from palm import Files, Merge, RegisteredServer, Table
-from palm.connectors.files import file_source
+from palm.connectors.files.source import file_source
 from palm.testing import Simulation
 from tests.named_jobs.test_lost_commits import inject_failovers, run_until_stable
 from tests.support.examples import seeds

@@ -454,22 +454,30 @@ def test_model_fails_if_an_option_is_ignored(option: str, monkeypatch: pytest.Mo
 _CURRENT_FILES = "filter(self._layout.is_job_file, self._layout.list_data_files())"
 PLANTED_BUGS = {
     "deletes the files of later jobs": (
-        "replacement:Replacement.old_files",
+        "sink.replacement:Replacement.old_files",
         replace_result(f"[name for name in {_CURRENT_FILES} if self._job.token not in name]"),
         "deleted wrongly",
     ),
-    "deletes foreign files": ("folder_layout:FolderLayout.is_job_file", replace_result("True"), "deleted wrongly"),
-    "deletes other partitions": ("folder_layout:FolderLayout.partition_of", replace_result("''"), "deleted wrongly"),
-    "replaces without a result": ("replacement:Replacement._reason_to_keep", replace_result("''"), "deleted wrongly"),
+    "deletes foreign files": ("sink.folder_layout:FolderLayout.is_job_file", replace_result("True"), "deleted wrongly"),
+    "deletes other partitions": (
+        "sink.folder_layout:FolderLayout.partition_of",
+        replace_result("''"),
+        "deleted wrongly",
+    ),
+    "replaces without a result": (
+        "sink.replacement:Replacement._reason_to_keep",
+        replace_result("''"),
+        "deleted wrongly",
+    ),
     "deletes before it publishes": (
-        "replacement:Replacement._carry_out",
+        "sink.replacement:Replacement._carry_out",
         prepend("remove_all(self._location, replaced)"),
         "deleted before",
     ),
-    "forgets to delete after a crash": ("replacement:Replacement.open", replace_name("_unpack", "[]"), "is left"),
-    "escapes nothing": ("partitioning:escape", replace_result("text"), "DuckDB reads|a row is missing"),
+    "forgets to delete after a crash": ("sink.replacement:Replacement.open", replace_name("_unpack", "[]"), "is left"),
+    "escapes nothing": ("sink.partitioning:escape", replace_result("text"), "DuckDB reads|a row is missing"),
     "uses a cursor of names": (
-        "finished_files:FinishedFiles.compare",
+        "source.finished_files:FinishedFiles.compare",
         prepend("listing = [file for file in listing if _key_of(file.name) >= max(self._stored, default=b'')]"),
         "a row is missing",
     ),

@@ -23,7 +23,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from palm import Client, ConnectorError, Files, JobTakenOver
 from palm.connectors.files.connector import FilesInternals
-from palm.connectors.files.record_folder import Attempt
+from palm.connectors.files.sink.record_folder import Attempt
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output
 from tests.connectors.test_failing_requests import client, running_store, s3  # noqa: F401  # fixtures

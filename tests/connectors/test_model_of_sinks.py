@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.connectors.files import line_batches, writers
-from palm.connectors.files.locations import Location
+from palm.connectors.files.formats import line_batches, writers
+from palm.connectors.files.storage.locations import Location
 from palm.connectors.sql import stored_keys
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal

@@ -18,7 +18,8 @@ from typing import Any
 
 import pytest
 
-from palm.connectors.files import csv_rows, file_source, parquet
+from palm.connectors.files.formats import csv_rows, parquet
+from palm.connectors.files.source import file_source
 from palm.connectors.kafka import kafka_source
 from palm.connectors.sql import query
 from palm.journal.urls import open_journal

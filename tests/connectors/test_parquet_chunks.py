@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files import chunks
-from palm.connectors.files.arrow_values import checksum_of, row_sizes
-from palm.connectors.files.parquet import ParquetRows
-from palm.connectors.files.parquet_chunks import ParquetChunks
+from palm.connectors.files.formats.arrow_values import checksum_of, row_sizes
+from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.formats.parquet_chunks import ParquetChunks
+from palm.connectors.files.source import chunks
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
 from tests.connectors.table_servers import every_type

@@ -16,10 +16,10 @@ import pyarrow.parquet
 import pytest
 
 from palm import Client, Files, RegisteredServer
-from palm.connectors.files import partitioning
-from palm.connectors.files.locations import Location
-from palm.connectors.files.partition_tables import group_tables, split_table
-from palm.connectors.files.partitioning import Partitioner
+from palm.connectors.files.sink import partitioning
+from palm.connectors.files.sink.partition_tables import group_tables, split_table
+from palm.connectors.files.sink.partitioning import Partitioner
+from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, ResultRejected
 from palm.testing import Simulation
 from tests.support.examples_from_seeds import random_examples

@@ -26,8 +26,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files import file_source, readers, text
-from palm.connectors.files.locations import Location
+from palm.connectors.files.formats import readers, text
+from palm.connectors.files.source import file_source
+from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, ConnectorError, JobChanged
 from palm.named_jobs.unreadable import Unreadable
 

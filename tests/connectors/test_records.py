@@ -34,7 +34,7 @@ class Keyed(KeyedServer):
 @pytest.mark.parametrize("route", [["where.row"], ["where.same", "where.row"], ["keyed.row", "where.row"]])
 def test_rows_know_their_file_and_line_also_when_retried(route, monkeypatch):
     """The rows span several batches of the source and several chunks of the journal."""
-    monkeypatch.setattr("palm.connectors.files.file_source.BATCH_RECORDS", 16)
+    monkeypatch.setattr("palm.connectors.files.source.file_source.BATCH_RECORDS", 16)
     monkeypatch.setattr("palm.named_jobs.commit.CHUNK_MESSAGES", 6)
     with simulate(Where, name="where") as sim:
         sim.serve(Keyed, name="keyed")

@@ -15,9 +15,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from palm.connectors.files.parquet_writer import write_tables
-from palm.connectors.files.result_tables import tables_in
-from palm.connectors.files.table_schema import fit_tables
+from palm.connectors.files.formats.parquet_writer import write_tables
+from palm.connectors.files.formats.result_tables import tables_in
+from palm.connectors.files.formats.table_schema import fit_tables
 from palm.errors import ResultRejected
 from palm.payloads.codecs import encode_value
 from palm.payloads.table_codec import encode_table

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from palm.connectors.files import arrow_columns, parquet_writer
+from palm.connectors.files.formats import arrow_columns, parquet_writer
 from palm.named_jobs.row_values import typed_value
 from tests.connectors.test_merging import write_folder
 from tests.support.examples import scaled

@@ -21,8 +21,8 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from palm import Client, ConnectorError, Files, RegisteredServer, Table
-from palm.connectors.files.file_sink import FileSink
-from palm.connectors.files.locations import Location
+from palm.connectors.files.sink.file_sink import FileSink
+from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from palm import Files
-from palm.connectors.files.locations import Location
 from palm.connectors.files.read_options import ReadOptions
+from palm.connectors.files.storage.locations import Location
 from palm.direct.client import sizing
 from palm.direct.messages import encode_options
 from palm.direct.splits import FileRange, version_of

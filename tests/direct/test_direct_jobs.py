@@ -15,7 +15,7 @@ import pytest
 
 import palm
 from palm import ConnectorError, Files, Forbidden, JobChanged, Table
-from palm.connectors.files.locations import Location
+from palm.connectors.files.storage.locations import Location
 from palm.direct.worker.allowed import AllowedFiles
 from palm.errors import BadRequest, HandlerFailed, NoSuchFunction
 from palm.server.other_languages import server_class

@@ -25,7 +25,7 @@ import pyarrow.parquet
 import pytest
 
 from palm import Client, Files
-from palm.connectors.files import chunks
+from palm.connectors.files.source import chunks
 from palm.direct.client import plan, sizing
 from palm.errors import HandlerFailed
 from palm.payloads.table_codec import STREAM_PREFIX

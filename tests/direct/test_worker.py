@@ -4,7 +4,7 @@ import sys
 from itertools import count
 from unittest.mock import MagicMock
 
-from palm.connectors.files.csv_rows import FileDecisions
+from palm.connectors.files.formats.csv_rows import FileDecisions
 from palm.direct.worker.worker import REMEMBERED_FILES, Worker
 
 

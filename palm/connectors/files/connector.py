@@ -8,12 +8,12 @@ import os
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
-from palm.connectors.files.chunks import ROW_FORMATS
-from palm.connectors.files.file_sink import FileSink
-from palm.connectors.files.file_source import FileSource
-from palm.connectors.files.incremental_source import IncrementalSource
-from palm.connectors.files.locations import FileInfo, Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.sink.file_sink import FileSink
+from palm.connectors.files.source.chunks import ROW_FORMATS
+from palm.connectors.files.source.file_source import FileSource
+from palm.connectors.files.source.incremental_source import IncrementalSource
+from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink, SourceJournal

@@ -66,7 +66,9 @@ class KafkaSink:
 
     def write(self, output: Output) -> None:
         """Send the results to the topic, and wait until the brokers have acknowledged them."""
-        from palm.connectors.files.writers import foreign_columns  # imported late: that package imports this one
+        from palm.connectors.files.formats.writers import (
+            foreign_columns,  # imported late: that package imports this one
+        )
 
         self._recoded = {
             name: (column_type, _with_marked_bytes(column_type))

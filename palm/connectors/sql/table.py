@@ -9,7 +9,7 @@ from functools import partial
 from itertools import groupby, repeat
 from typing import Any, Iterator, NamedTuple, Sequence
 
-from palm.connectors.files.writers import foreign_columns
+from palm.connectors.files.formats.writers import foreign_columns
 from palm.connectors.row_order import Cells, RowOrder
 from palm.connectors.sql.column_mapping import (
     for_postgres,

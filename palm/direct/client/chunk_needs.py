@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Collection, Iterable
 
-from palm.connectors.files.chunks import ROW_FORMATS
-from palm.connectors.files.locations import split_compression
+from palm.connectors.files.formats.readers import format_of
 from palm.connectors.files.read_options import Format, ReadOptions
-from palm.connectors.files.readers import format_of
+from palm.connectors.files.source.chunks import ROW_FORMATS
+from palm.connectors.files.storage.locations import split_compression
 from palm.direct import chunk_marks
 from palm.direct.splits import InputSplit
 from palm.named_jobs.job_types import JobTypes

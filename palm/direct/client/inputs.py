@@ -9,9 +9,9 @@ from typing import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from palm.connectors.files.finished_files import REMEDY, ChangedFile, FinishedFiles
-from palm.connectors.files.locations import FileInfo, Location, error_text, split_compression
-from palm.connectors.files.partitions import Partitions
+from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FinishedFiles
+from palm.connectors.files.source.partitions import Partitions
+from palm.connectors.files.storage.locations import FileInfo, Location, error_text, split_compression
 from palm.direct.splits import FileRange, InputSplit, has_version, version_of
 from palm.errors import ConnectorError, JobChanged
 from palm.ports.journal import Transaction

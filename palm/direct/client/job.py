@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals
-from palm.connectors.files.locations import Location
+from palm.connectors.files.storage.locations import Location
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Branching, Route

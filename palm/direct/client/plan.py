@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
-from palm.connectors.files.finished_files import FinishedFiles
+from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.core.reduction.tables import PARTITIONS
 from palm.core.text.printable import encodable
 from palm.direct.client import sizing

@@ -11,8 +11,8 @@ from itertools import chain
 from typing import Sequence
 
 from palm.connectors.files.connector import Files, FilesInternals
-from palm.connectors.files.file_sink import FileSink
-from palm.connectors.files.record_folder import Attempt
+from palm.connectors.files.sink.file_sink import FileSink
+from palm.connectors.files.sink.record_folder import Attempt
 from palm.direct.client.plan import Plan
 from palm.direct.messages import Target
 from palm.direct.splits import WrittenFile

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
-from palm.connectors.files.csv_rows import Survey
+from palm.connectors.files.formats.csv_rows import Survey
 from palm.core.event import RowSummary
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Peer, Status

@@ -7,7 +7,7 @@ with each. They are not stored, because the user may change the options between 
 
 from __future__ import annotations
 
-from palm.connectors.files.csv_rows import Survey
+from palm.connectors.files.formats.csv_rows import Survey
 from palm.direct.messages import Answer, Conclusions
 from palm.direct.splits import InputSplit
 

@@ -6,7 +6,7 @@ import os
 from typing import Sequence
 from urllib.parse import unquote
 
-from palm.connectors.files.locations import Location, is_chained, without_secrets
+from palm.connectors.files.storage.locations import Location, is_chained, without_secrets
 from palm.errors import Forbidden
 
 _ARCHIVES = ("zip://", "tar://")

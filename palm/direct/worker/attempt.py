@@ -10,7 +10,7 @@ from typing import Iterable
 
 import msgspec
 
-from palm.connectors.files.locations import without_secrets
+from palm.connectors.files.storage.locations import without_secrets
 from palm.core.message import Failure, Status
 from palm.core.route import Stage
 from palm.direct.messages import Answer, Failed, SplitRequest

@@ -12,8 +12,8 @@ from math import ceil, inf
 
 from msgspec.structs import replace
 
-from palm.connectors.files.file_source import BATCH_BYTES
-from palm.connectors.files.parquet import ParquetRows
+from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.source.file_source import BATCH_BYTES
 from palm.direct.splits import FileRange, InputSplit, Position
 from palm.direct.worker import scanning
 from palm.direct.worker.ranges import RangeReader

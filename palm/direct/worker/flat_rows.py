@@ -15,7 +15,7 @@ from functools import partial
 from types import NoneType
 from typing import Any, Callable, Iterator, NamedTuple, get_type_hints
 
-from palm.connectors.files.block import ColumnRows
+from palm.connectors.files.formats.block import ColumnRows
 from palm.direct.worker.bypass import Bypass
 from palm.direct.worker.outcomes import FLAT, Outcome
 from palm.direct.worker.ranges import Rows

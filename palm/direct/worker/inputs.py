@@ -8,8 +8,8 @@ from typing import Iterator
 
 import msgspec
 
-from palm.connectors.files.csv_rows import CsvRows, FileDecisions, Survey
-from palm.connectors.files.locations import FileInfo, without_secrets
+from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey
+from palm.connectors.files.storage.locations import FileInfo, without_secrets
 from palm.direct.messages import Answer, Conclusions, SplitRequest
 from palm.direct.splits import FileRange, has_version
 from palm.direct.worker.block_size import BlockSize

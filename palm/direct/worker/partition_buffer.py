@@ -15,7 +15,7 @@ from collections import defaultdict
 from functools import partial
 from typing import IO, Any, Iterator, Sequence
 
-from palm.connectors.files.partitioning import PartitionedLines
+from palm.connectors.files.sink.partitioning import PartitionedLines
 
 MEMORY_BYTES = 4 << 20
 """The size of the results that are grouped together. Grouping copies them."""
@@ -101,7 +101,7 @@ class PartitionBuffer:
     def _spill_tables(self) -> None:
         import pyarrow
 
-        from palm.connectors.files.partition_tables import group_tables  # imports pyarrow
+        from palm.connectors.files.sink.partition_tables import group_tables  # imports pyarrow
 
         for partition, table in group_tables(self._tables, self._table_partitions):
             stream = pyarrow.BufferOutputStream()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from palm.connectors.files.locations import error_text
+from palm.connectors.files.storage.locations import error_text
 from palm.direct.messages import Problem
 from palm.errors import BadRequest, ConnectorError, Forbidden, JobChanged, PalmError
 from palm.named_jobs.records import escape_for_storage

@@ -7,15 +7,15 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, Iterator, Mapping, NamedTuple, Sequence
 
-from palm.connectors.files import chunks
-from palm.connectors.files.block import Block, ColumnRows
-from palm.connectors.files.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
-from palm.connectors.files.file_source import BATCH_BYTES
-from palm.connectors.files.locations import Location, split_compression
-from palm.connectors.files.parquet import ParquetRows
-from palm.connectors.files.partitions import Partitions, add_columns
-from palm.connectors.files.readers import open_reader, read_records
-from palm.connectors.files.text import byte_offset_of
+from palm.connectors.files.formats.block import Block, ColumnRows
+from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
+from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.formats.readers import open_reader, read_records
+from palm.connectors.files.formats.text import byte_offset_of
+from palm.connectors.files.source import chunks
+from palm.connectors.files.source.file_source import BATCH_BYTES
+from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.text.printable import encodable
 from palm.direct import chunk_marks
 from palm.direct.messages import SplitRequest, decode_options

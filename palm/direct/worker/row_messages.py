@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Iterator, Mapping, NamedTuple, Sequence
 
-from palm.connectors.files.block import ColumnRows
+from palm.connectors.files.formats.block import ColumnRows
 from palm.core.effect import Invoke
 from palm.core.message import Batch, Header, JobId
 from palm.core.route import Stage

@@ -6,8 +6,8 @@ import codecs
 import re
 from typing import Any
 
-from palm.connectors.files.csv_rows import CsvRows
-from palm.connectors.files.text import byte_offset_of, mark_at
+from palm.connectors.files.formats.csv_rows import CsvRows
+from palm.connectors.files.formats.text import byte_offset_of, mark_at
 from palm.direct.splits import Position
 from palm.direct.worker.ranges import RangeReader
 

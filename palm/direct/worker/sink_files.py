@@ -12,14 +12,14 @@ from functools import partial
 from operator import methodcaller
 from typing import Any, BinaryIO, Callable, Iterable, Iterator
 
-from palm.connectors.files.csv_writer import CsvWriter
-from palm.connectors.files.file_sink import OPENED_MARKER
-from palm.connectors.files.folder_layout import file_name_for
-from palm.connectors.files.line_batches import batches_of_lines
-from palm.connectors.files.many_files import for_each
-from palm.connectors.files.partitioning import Partitioner, hints_without
-from palm.connectors.files.result_tables import has_tables
-from palm.connectors.files.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.formats.csv_writer import CsvWriter
+from palm.connectors.files.formats.line_batches import batches_of_lines
+from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.sink.file_sink import OPENED_MARKER
+from palm.connectors.files.sink.folder_layout import file_name_for
+from palm.connectors.files.sink.partitioning import Partitioner, hints_without
+from palm.connectors.files.storage.many_files import for_each
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles
@@ -64,7 +64,7 @@ class SinkFiles:
             self._file_bytes *= TABLE_FILE_FACTOR
         self._schema: Any = None
         if target.schema is not None:
-            from palm.connectors.files.parquet_writer import load_schema  # imports pyarrow
+            from palm.connectors.files.formats.parquet_writer import load_schema  # imports pyarrow
 
             self._schema = load_schema(target.schema)
         self._partitioner = None
@@ -102,7 +102,7 @@ class SinkFiles:
             return False
         import pyarrow
 
-        from palm.connectors.files.partition_tables import split_table  # imports pyarrow
+        from palm.connectors.files.sink.partition_tables import split_table  # imports pyarrow
 
         schema = pyarrow.schema([(name, _ARROW_TYPES[field.cls]) for name, field in fields.items()])
         written = pyarrow.schema(field for field in schema if field.name not in self.target.partition_by)
@@ -190,8 +190,8 @@ class SinkFiles:
             self.flush()
 
     def _add_lines_as_tables(self, lines: bytes, types: ColumnType) -> None:
-        from palm.connectors.files.parquet_writer import folder_tables  # imports pyarrow
-        from palm.connectors.files.partition_tables import encode_partitions
+        from palm.connectors.files.formats.parquet_writer import folder_tables  # imports pyarrow
+        from palm.connectors.files.sink.partition_tables import encode_partitions
 
         partitions = []
         if self._partitioner is not None:
@@ -202,8 +202,8 @@ class SinkFiles:
         self._add_tables(schema, tables, partitions)
 
     def _add_returned_tables(self, output: Output) -> None:
-        from palm.connectors.files.partition_tables import split_results  # imports pyarrow
-        from palm.connectors.files.table_schema import fit_tables
+        from palm.connectors.files.formats.table_schema import fit_tables
+        from palm.connectors.files.sink.partition_tables import split_results  # imports pyarrow
 
         if not self.target.accepts_tables:
             raise ResultRejected("a Parquet file can hold a table or an array only with a client after 0.7.0")
@@ -266,15 +266,15 @@ class SinkFiles:
             return self.write(partial(self._write_records, lambda: pieces), self.location.pattern)
         # The client merges these parts like its own, and compresses the single file.
         if are_tables:
-            from palm.connectors.files.table_parts import write_part  # imports pyarrow
+            from palm.connectors.files.sink.table_parts import write_part  # imports pyarrow
 
             return self.write(partial(write_part, tables=pieces))
         return self.write(methodcaller("writelines", pieces))
 
     def _write_records(self, read_pieces: Callable[[], Iterable[Any]], file: BinaryIO) -> None:
         if self._is_parquet_folder:
-            from palm.connectors.files.parquet_writer import write_tables  # imports pyarrow
-            from palm.connectors.files.table_schema import written_schema
+            from palm.connectors.files.formats.parquet_writer import write_tables  # imports pyarrow
+            from palm.connectors.files.formats.table_schema import written_schema
 
             write_tables(file, written_schema(self._schema), read_pieces())
         elif self.target.format == "csv":

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from contextlib import contextmanager, suppress
 from typing import Any, Callable, Hashable, Iterator
 
-from palm.connectors.files.locations import FileInfo, Location, error_text, is_chained
+from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained
 
 BLOCK_BYTES = 1 << 16
 """The least that one request downloads. It is the size of the sample that shows a file's encoding."""

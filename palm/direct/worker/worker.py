@@ -9,7 +9,7 @@ from typing import Callable
 
 import msgspec
 
-from palm.connectors.files.csv_rows import FileDecisions
+from palm.connectors.files.formats.csv_rows import FileDecisions
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_rows import FlatFunction, flat_function
 from palm.direct.worker.storage import BlockCache

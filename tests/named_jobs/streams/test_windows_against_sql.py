@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import Files, Window, WindowedServer
-from palm.connectors.files import file_source
+from palm.connectors.files.source import file_source
 from palm.testing import simulate
 from tests.connectors.generation import generated
 

@@ -1,0 +1,1 @@
+"""Parses and serializes CSV, JSON Lines, Parquet and text."""

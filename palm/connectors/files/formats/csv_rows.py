@@ -1,0 +1,490 @@
+"""Reads the rows of a CSV file as JSON objects.
+
+The delimiter is detected automatically. If the first row does not look like a header, reading fails with an error.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import Counter, deque
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from itertools import chain, islice, repeat
+from types import GenericAlias
+from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Mapping, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.block import Block, ColumnRows
+from palm.connectors.files.formats.csv_cells import (
+    AMBIGUOUS_NUMBER,
+    NUMBER_KINDS,
+    OMITTED,
+    CellParser,
+    Spellings,
+    is_text_field,
+)
+from palm.connectors.files.formats.csv_dialect import (
+    detect_delimiter,
+    detect_quoting,
+    is_title,
+    simplified_name,
+    split_rows,
+    without_trailing_blanks,
+)
+from palm.connectors.files.formats.csv_writer import CsvWriter, mark_nulls, without_formula_escape
+from palm.connectors.files.formats.text import BLANK, TextFile
+from palm.connectors.files.read_options import ReadOptions
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.errors import BadRequest, did_you_mean
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import ColumnType, Field, kind_of, type_of_hint
+
+_SAMPLE_LINES = 50
+_SURVEY_ROWS = 1024
+_BLOCK_ROWS, _BLOCK_PARTS = 256, 16
+"""The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
+_CELL_CHARS = 64
+"""More than the characters that a number or a date can gain when it is converted."""
+_MISREAD = {
+    int: re.compile(r"e|E|\.(?:0*[1-9]|(?<=\d{16}\.))"),  # rounded to a float first
+    float: re.compile(r"(?m)n|N|-0$"),  # NaN and infinity become null, and -0 loses its sign
+    Decimal: re.compile(r"(?m)n|N|_|-0$"),  # Python's own spellings, such as sNaN and 1__0, are accepted
+    bool: re.compile("-"),
+}
+"""For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
+_HARMLESS = {int: b"0123456789\n-", float: b"0123456789\n.", Decimal: b"0123456789\n.", bool: b"01\ntruefals"}
+"""For each type, characters in which `_MISREAD` cannot match. Checking for others is ten times as fast as searching."""
+_THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
+_EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+_OPENING_QUOTE = re.compile(r'(?<![^\t\r\n\ufeff]) *"')
+_encode_lines = msgspec.json.Encoder().encode_lines
+_HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
+
+
+Survey = Literal["quoting", "spellings"]
+"""The attribute of `FileDecisions` that a pass through a file settles."""
+
+
+class SurveyNeeded(Exception):
+    """The next rows need a pass through the file, which their reader may not make. The reader is then unusable."""
+
+    def __init__(self, survey: Survey) -> None:
+        super().__init__(survey)
+        self.survey = survey
+
+
+@dataclass(slots=True)
+class FileDecisions:
+    """The conclusions that take a pass through the whole file. Each is None until a row needs it.
+
+    Attributes:
+        quoting: Whether quote marks enclose cells. A tab-separated file needs it once a cell begins with one.
+    """
+
+    quoting: bool | None = None
+    spellings: Spellings | None = None
+
+
+class CsvRows:
+    """Reads the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
+
+    Attributes:
+        types: The types to which columns are converted.
+        decisions: The conclusions so far, which other readers of the file may share.
+        may_survey: Whether `read` may make a pass through the file. Otherwise it raises SurveyNeeded.
+    """
+
+    def __init__(
+        self,
+        text: TextFile,
+        options: ReadOptions,
+        fields: Mapping[str, Field],
+        *,
+        is_tsv: bool,
+        reopen: Callable[[], ContextManager[Iterator[str]]],
+        decisions: FileDecisions | None = None,
+    ) -> None:
+        """Read the header row. Raises BadRequest if the header does not match the rows below it.
+
+        `fields` come from the type hints of the function that receives the rows, and `options.types` overrides them.
+        `reopen` opens the file a second time, to look at all of it.
+        """
+        csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
+        self.text = text
+        self.seek = text.seek
+        self._options = options
+        self._reopen = reopen
+        self._row_lines: list[str] = []
+        self._pending_lines: deque[str] = deque()
+        """Lines that were read ahead, or that must be parsed again because an unclosed quote had joined them."""
+        self._has_skipped_row = False
+        skip_lines, delimiter = options.skip_lines, options.delimiter
+        sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
+        if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
+            delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
+        deque(islice(text, skip_lines), maxlen=0)
+        self._skip_lines = skip_lines
+        self.delimiter = (
+            delimiter
+            or "\t" * is_tsv
+            or detect_delimiter(
+                text.name,
+                "".join(sample),
+                is_complete=text.is_sample_complete,
+                columns=options.columns,
+                fields=[*fields, *options.types],
+            )
+        )
+        self.may_survey = True
+        self.decisions = decisions or FileDecisions()
+        if options.quoting is not None or self.delimiter != "\t":
+            self.decisions.quoting = options.quoting is not False
+        rows = split_rows(sample[:_SAMPLE_LINES], self.delimiter, quoting=options.quoting is not False)
+        first_line = next((line for line in sample if line.strip(BLANK)), "")
+        is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
+        self._is_padded = is_padded and f'{self.delimiter}"' not in first_line
+        self._width = 0
+        self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
+        self._width = len(self._columns)
+        self._choose_parsers(fields)
+        names = {f"cell_{index}": name for index, name in enumerate(self._columns)}
+        has_odd_names = any(re.search(r'["\\\0-\x1f]', name) for name in self._columns)
+        self._record_class = msgspec.defstruct("Record", list(names), rename=None if has_odd_names else names, gc=False)
+        self._convert_columns = (
+            (lambda values: None) if options.spreadsheet or has_odd_names else self._plain_converter()
+        )
+
+    def read(self, count: int, size_bytes: int) -> Block:
+        count = min(count, _BLOCK_ROWS)
+        return self._block_of([] if self._pending_lines else self.text.read_lines(count, size_bytes), count)
+
+    def read_columns(self, size: int, max_chars: int) -> Block:
+        """Read about `size` characters. The records are `ColumnRows` if all are plain, and shorter than `max_chars`."""
+        text = "" if self._pending_lines else self.text.read_text(size)
+        with suppress(ValueError):
+            if text and len(text) + sum(map(len, self._columns)) + _CELL_CHARS * self._width < max_chars:
+                text.encode()  # fails for bytes that could not be decoded
+                cells: list[Any] = self._split_plainly(text, text.count("\n"))
+                cells = cells or [*zip(*self._split_whole_lines(_lines_of(text)), strict=True)]
+                if cells and (values := self._convert_columns(cells)):
+                    # Only the columns of a `CellParser` are lazy, and can have values of several classes.
+                    classes = [None if type(column) is map else type(column[0]) for column in values]
+                    values = [list(column) if type(column) is map else column for column in values]
+                    self.text.line_number += (count := len(values[0]))
+                    rows = ColumnRows(self._columns, values, classes, self._record_class, len(text))
+                    return Block(self.text.last_line_numbers(count), rows)
+        lines = _lines_of(text)
+        self.text.line_number += len(lines)
+        return self._block_of(lines, max(len(lines), _BLOCK_ROWS))
+
+    def _block_of(self, lines: list[str], count: int) -> Block:
+        line_numbers = self.text.last_line_numbers(len(lines))
+        with suppress(ValueError):
+            if (columns := self._split_plainly("".join(lines), len(lines))) and (
+                payloads := self._convert_plainly(columns)
+            ):
+                return Block(line_numbers, payloads)
+        if rows := self._split_whole_lines(lines):
+            return Block.of(self._convert(line_numbers, rows, lines))
+        self._pending_lines += lines
+        numbers, texts, width = [], [], self._width
+        for row in self._rows():
+            if isinstance(row, list) and (len(row) < width or "".join(row[width:]).strip()):
+                row = self._unreadable(f"expected {width} fields separated by {self.delimiter!r}, found {len(row)}")
+            numbers.append(self._line)
+            rows.append(row[:width] if isinstance(row, list) else row)
+            texts.append("".join(self._row_lines))
+            if len(rows) == count or not self._pending_lines:
+                break
+        return Block.of(self._convert(numbers, rows, texts) if rows else {})
+
+    @property
+    def _line(self) -> int:
+        return self.text.line_number - len(self._pending_lines) - len(self._row_lines) + 1
+
+    def tell(self) -> Any:
+        return None if self._pending_lines else self.text.tell()
+
+    def survey(self, survey: Survey) -> None:
+        """Make a pass through the file now, unless its conclusion is known."""
+        if survey == "spellings":
+            self._survey()
+        else:
+            self._settle_quoting('"')
+
+    def _check_may_survey(self, survey: Survey) -> None:
+        if not self.may_survey:
+            raise SurveyNeeded(survey)
+
+    # -- cells --------------------------------------------------------------------------------------------------------
+
+    def _choose_parsers(self, hinted: Mapping[str, Field]) -> None:
+        options = self._options
+        self._columns = _match_names(self._columns, [*hinted, *options.types])
+        for name in options.types if self._columns else ():
+            if name not in self._columns and f"/{name}=" not in f"/{self.text.name}":  # or a partition column
+                raise BadRequest(
+                    f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
+                )
+        explicit = {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
+        fields = [explicit.get(name) or hinted.get(name) or Field(None) for name in self._columns]
+        self.types: dict[str, ColumnType] = {
+            name: field.type for name, field in zip(self._columns, fields, strict=True)
+        }
+        self._fields = fields
+        self._parsers = {
+            index: CellParser(
+                name, field, options.types.get(name), options.decimal, options.date_format, options.nulls, self._survey
+            )
+            for index, (name, field) in enumerate(zip(self._columns, fields, strict=True))
+            if field.is_nullable or field.type not in (None, "string")
+        }
+
+    def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
+        """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
+        with suppress(ValueError):
+            if Unreadable not in map(type, rows) and (payloads := self._convert_plainly([*zip(*rows, strict=True)])):
+                return dict(zip(numbers, payloads, strict=True))
+        if len(rows) == 1:
+            return {numbers[0]: self._convert_carefully(numbers[0], rows[0], texts[0])}
+        records, step = dict[int, bytes | Unreadable](), max(1, len(rows) // _BLOCK_PARTS)
+        for start in range(0, len(rows), step):
+            part = slice(start, start + step)
+            records |= self._convert(numbers[part], rows[part], texts[part])
+        return records
+
+    def _convert_carefully(self, number: int, row: list[str] | Unreadable, text: str) -> bytes | Unreadable:
+        if isinstance(row, Unreadable):
+            return row
+        if self._options.spreadsheet:
+            row = list(map(without_formula_escape, row))
+        record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
+        nulls = self._options.nulls
+        cells = mark_nulls(row, text if self.decisions.quoting else "", self.delimiter, ("", *nulls))
+        try:
+            for index, (name, field, cell) in enumerate(zip(self._columns, self._fields, cells, strict=True)):
+                if cell is None and row[index] not in nulls and is_text_field(field) and not field.is_nullable:
+                    continue  # an empty string
+                if index in self._parsers:
+                    record[name] = self._parsers[index].parse(cell)
+                elif cell is None:
+                    record[name] = OMITTED if field.has_default else None
+            return msgspec.json.encode({name: value for name, value in record.items() if value is not OMITTED})
+        except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
+            return self.text.unreadable(number, text, str(error))
+
+    def _convert_plainly(self, cells: list[Any]) -> list[bytes] | None:
+        values = self._convert_columns(cells)
+        return values and _encode_lines(map(self._record_class, *values)).splitlines()
+
+    def _plain_converter(self) -> Callable[[list[Any]], list[Any] | None]:
+        """Return a function that converts the cells of each column. It returns None, or it or its columns raise
+        ValueError, if some row needs `_convert_carefully`.
+
+        msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
+        columns of a row that msgspec rejects or could misread.
+        """
+        columns = self._columns
+        classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
+        plain = {
+            index: (GenericAlias(list, classes[kind]), _HARMLESS[classes[kind]], _MISREAD[classes[kind]])
+            for index in self._parsers
+            if (kind := kind_of(self.types[columns[index]])) in classes
+            and self._options.types.get(columns[index]) in (None, classes[kind])
+        }
+        others = [(index, parser.parse) for index, parser in self._parsers.items() if index not in plain]
+        others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
+        has_nullable_text = len(plain) + len(others) < len(self._parsers)
+        nulls = set(map(str.strip, self._options.nulls))
+
+        def convert(values: list[Any]) -> list[Any] | None:
+            if (has_nullable_text or others) and not all(map(all, values)):
+                return None
+            if nulls and not nulls.isdisjoint(map(str.strip, chain.from_iterable(values))):
+                return None
+            for index, (list_class, harmless, misread) in plain.items():
+                cells = "\n".join(values[index])
+                if cells.encode().translate(None, harmless) and misread.search(cells):
+                    return None
+                if "." in cells and _THREE_DECIMALS.search(cells) and self._has_thousands_dot(index, cells):
+                    return None
+                values[index] = msgspec.convert(values[index], list_class, strict=False)
+            for index, parse in others:
+                values[index] = map(parse, values[index])
+            return values
+
+        return convert
+
+    def _has_thousands_dot(self, index: int, cells: str) -> bool:
+        """Whether a column's cells, one on each line, have a dot that may not be a decimal point."""
+        if self._options.decimal or not AMBIGUOUS_NUMBER.search(cells):
+            return False
+        return self._survey().decimal_separator(kind_of(self._fields[index].type)) != "."
+
+    def _survey(self) -> Spellings:
+        """Return how the file spells numbers and dates. The first call reads the whole file."""
+        if self.decisions.spellings is None:
+            self._check_may_survey("spellings")
+            spellings = Spellings()
+            with self._reopen() as file:
+                reader = self._parse(islice(file, self._skip_lines, None))
+                while rows := _read_leniently(reader):
+                    columns = zip(*(row for row in rows if len(row) >= self._width), strict=False)
+                    for name, field, cells in zip(self._columns, self._fields, columns, strict=False):
+                        spellings.add(name, kind_of(field.type), cells)
+            self.decisions.spellings = spellings
+        return self.decisions.spellings
+
+    # -- rows ---------------------------------------------------------------------------------------------------------
+
+    def _read_header(self, rows: list[list[str]]) -> list[str]:
+        header = next(self._rows(), [])
+        if isinstance(header, Unreadable):
+            raise BadRequest(f"its header cannot be read: {header.reason}")
+        if problem := self.text.encoding_problem("".join(header)):
+            raise BadRequest(f"in its header, {problem}")
+        is_exact = "".join(self._row_lines) == CsvWriter(self.delimiter).format_header(header)  # as PALM writes it
+        names = header if is_exact else without_trailing_blanks([name.strip() for name in header])
+        names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
+        header_location = f"line {self.text.line_number} ({self.delimiter.join(names)!r:.60})"
+        if is_title(names, rows):
+            advice = _HEADER_ADVICE + ", or pass delimiter=',' if it has only one column" * (len(names) == 1)
+            raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {advice}")
+        if names and all(re.fullmatch(r"-?\d+[.,]\d+|-?\d{1,3}", name) for name in names):
+            raise BadRequest(f"{header_location} has numbers instead of column names: {_HEADER_ADVICE}")
+        names = [name or f"column_{number}" for number, name in enumerate(names, 1)]
+        for name, count in Counter(names).items():
+            if count > 1:
+                raise BadRequest(
+                    f"{header_location} has {count} columns called {name!r}: pass skip_lines=1 to skip the header, "
+                    "and columns=[...] to give each column a unique name"
+                )
+        return names
+
+    def _split_plainly(self, text: str, line_count: int) -> list[list[str]]:
+        """Return the cells of each column, or nothing unless every line is a row that begins with text, and has quote
+        marks only around whole cells. This takes half as long as the `csv` module.
+        """
+        delimiter, width = self.delimiter, self._width
+        if not width or self._is_padded or "\ufeff" in text or len(text) >= MAX_PAYLOAD_BYTES - 1:
+            return []
+        text = text.replace("\r\n", "\n") if "\r" in text else text
+        pieces = text.split('"')
+        if "\r" in text or len(pieces) % 2 == 0 or len(pieces) > 1 and not self.decisions.quoting:
+            return []
+        # Each line ending becomes a cell, and a single quote mark stands for each quoted text.
+        cells = '"'.join(pieces[::2]).replace("\n", f"{delimiter}\n{delimiter}").split(delimiter)
+        if cells.pop() or len(cells) != (width + 1) * line_count or cells[width :: width + 1] != ["\n"] * line_count:
+            return []
+        columns = [cells[index :: width + 1] for index in range(width)]
+        if quoted := pieces[1::2]:
+            always = [
+                index for index, column in enumerate(columns) if column[0] == '"' and column.count('"') == line_count
+            ]
+            if len(always) * line_count == len(quoted):  # the usual case needs no loop over the cells
+                for number, index in enumerate(always):
+                    columns[index] = quoted[number :: len(always)]
+            elif cells.count('"') == len(quoted):
+                next_quoted = iter(quoted).__next__
+                cells = [next_quoted() if cell == '"' else cell for cell in cells]
+                columns = [cells[index :: width + 1] for index in range(width)]
+            else:
+                return []
+        return columns if all(map(str.strip, columns[0], repeat(BLANK))) else []
+
+    def _split_whole_lines(self, lines: list[str]) -> list[Any]:
+        """Return the cells of each line, or nothing unless every line is a complete row with text."""
+        text = "".join(lines)
+        self._settle_quoting(text)
+        with suppress(csv.Error):
+            if "\ufeff" not in text and len(text) <= MAX_PAYLOAD_BYTES:
+                rows = list(self._parse(lines))
+                has_text = all(map(str.strip, map("".join, rows), repeat(BLANK)))
+                if has_text and list(map(len, rows)) == [self._width] * len(lines):
+                    return rows
+        return []
+
+    def _settle_quoting(self, text: str) -> None:
+        if self.decisions.quoting is None and _OPENING_QUOTE.search(text):
+            self._check_may_survey("quoting")
+            with self._reopen() as file:
+                self.decisions.quoting = detect_quoting(islice(file, self._skip_lines, None))
+
+    def _parse(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        quoting: Any = csv.QUOTE_NONE if self.decisions.quoting is False else csv.QUOTE_MINIMAL
+        return csv.reader(
+            lines, delimiter=self.delimiter, quoting=quoting, skipinitialspace=self._is_padded, strict=True
+        )
+
+    def _rows(self) -> Iterator[list[str] | Unreadable]:
+        """Yield the rows that are not blank. If a quote is not closed, only the first line of its record fails."""
+        lines = self._row_lines
+        while True:
+            lines.clear()
+            try:
+                if (first := next(self._lines(), None)) is None:
+                    return
+                self._settle_quoting(first)
+                row = next(self._parse(chain([first], self._lines())))
+            except csv.Error as error:
+                self._pending_lines.extendleft(reversed(lines[1:]))
+                del lines[1:]
+                yield self._unreadable(f"a quoted field is not closed properly ({error})")
+            else:
+                if "".join(row).strip(BLANK) or self._is_empty_record(row):
+                    yield row
+
+    def _is_empty_record(self, row: list[str]) -> bool:
+        """Whether a row without text is a record of missing values, as opposed to an empty row of a spreadsheet."""
+        line = self._row_lines[0]
+        if len(row) != self._width or not line.strip("\r\n\x1a"):
+            return False
+        if '"' in line or "" in self._options.nulls:
+            return True
+        if not self._has_skipped_row:
+            self._has_skipped_row = True
+            self.text.warn(
+                f"has rows in which every cell is empty, such as line {self._line}: they are skipped unless you pass "
+                "nulls=['']"
+            )
+        return False
+
+    def _lines(self) -> Iterator[str]:
+        lines = self._row_lines
+        while line := self._pending_lines.popleft() if self._pending_lines else next(iter(self.text), ""):
+            lines.append(line := line if lines else line.lstrip("\ufeff"))
+            if len(line) > MAX_PAYLOAD_BYTES:
+                raise csv.Error("line too long")
+            yield line
+
+    def _unreadable(self, problem: str) -> Unreadable:
+        return self.text.unreadable(self._line, "".join(self._row_lines), problem)
+
+
+def _lines_of(text: str) -> list[str]:
+    return io.StringIO(text, newline="").readlines()
+
+
+def _match_names(columns: list[str], fields: list[str]) -> list[str]:
+    """Rename each column to the field whose name differs only in case and spaces, as `order_id` from `Order ID`."""
+
+    missing = {simplified_name(field): field for field in fields if field not in columns}
+    names = [name if name in fields else missing.get(simplified_name(name), name) for name in columns]
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise BadRequest(f"{count} columns match the field {name!r}: name them with skip_lines=1 and columns=[...]")
+    return names
+
+
+def _read_leniently(reader: Iterator[list[str]]) -> list[list[str]]:
+    """Read the next rows. A row that cannot be parsed is empty."""
+    rows: list[list[str]] = []
+    try:
+        rows.extend(islice(reader, _SURVEY_ROWS))
+    except csv.Error:
+        rows.append([])
+    return rows

@@ -1,0 +1,43 @@
+"""Reads the JSON Lines that a file sink has encoded, in batches, as text or as rows."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, BinaryIO, Callable, ContextManager, Iterator, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.csv_writer import Rows
+from palm.named_jobs.row_values import decode_exactly, decode_result
+from palm.payloads.column_types import ColumnType
+from palm.payloads.declared import StringForm
+
+Opener = Callable[[], ContextManager[BinaryIO]]
+
+_BATCH_BYTES = 1 << 17
+"""The size of the lines that are decoded together. Their objects should fit in the processor's cache."""
+
+
+def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
+    """Yield the rows of parts in batches, each with its column types."""
+    for lines in batches_of_lines(parts):
+        yield decode_typed_rows(lines, types), types
+
+
+def decode_typed_rows(lines: bytes, types: ColumnType) -> Any:
+    """Like `decode_result`, which looks at each fraction in Python if any number is long or ends in a zero."""
+    array = b"[%b]" % lines.rstrip().replace(b"\n", b",")
+    with suppress(ValueError, RecursionError):
+        rows = msgspec.json.decode(array)
+        if msgspec.json.encode(rows) == array:  # so no digit is lost
+            return rows
+    rows = decode_result(array, StringForm.OTHER, [types])
+    return rows if isinstance(rows, list) else decode_exactly(array)  # a number such as 1e400 has no float
+
+
+def batches_of_lines(parts: Sequence[Opener], scale: int = 1) -> Iterator[bytes]:
+    """Yield the text of parts in pieces that end with a line, and have `scale` times the usual size."""
+    for part in parts:
+        with part() as file:
+            while lines := file.read(scale * _BATCH_BYTES):
+                yield lines + file.readline()

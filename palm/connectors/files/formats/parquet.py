@@ -1,0 +1,318 @@
+"""Reads Parquet files with pyarrow, which the `parquet` extra installs."""
+
+from __future__ import annotations
+
+import math
+import re
+from decimal import Decimal
+from functools import partial
+from itertools import accumulate
+from typing import Any, BinaryIO, Callable, Iterator, Mapping
+
+import msgspec
+
+from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.csv_writer import Rows
+from palm.errors import BadRequest
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.row_values import decode_result, typed_value
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import ColumnType, Field, kind_of, map_members, map_of
+from palm.payloads.declared import StringForm
+
+_BATCH_ROWS = 1024
+_MAX_CHUNK_BATCH_ROWS = 16_384
+"""The most rows that are read at once for chunks. A file's sizes do not show how far repeated values will expand."""
+_MAX_WIDE_BATCH_ROWS = 32_768
+"""The same for wide tables, whose chunks may be larger."""
+_MIN_WIDE_COLUMNS = 16
+"""This decides where chunks end, so read `chunks.parquet_chunk_bytes` before changing it."""
+_CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
+"""The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
+
+_KINDS = {
+    "bool": "bool", "int": "int64", "uint": "int64", "float": "double", "halffloat": "double", "double": "double",
+    "decimal": "decimal", "string": "string", "large_string": "string", "binary": "binary", "large_binary": "binary",
+    "fixed_size_binary": "binary", "binary_view": "binary", "date": "date32", "time": "time64",
+    "duration": "duration", "extension<arrow.uuid>": "uuid",
+}  # fmt: skip
+"""The column type for the name of an Arrow type without its size."""
+
+
+class ParquetRows:
+    """Reads the rows of a Parquet file as JSON objects.
+
+    `tell` returns a row number, and `seek` skips the row groups before that row without reading them.
+
+    Attributes:
+        types: The types of the file's columns.
+        row_count: The number of the file's rows.
+    """
+
+    def __init__(self, name: str, file: BinaryIO, job_types: JobTypes, chunk: int | None) -> None:
+        self._name = name
+        self._file = _open_exactly(file)
+        self.row_count: int = self._file.metadata.num_rows
+        self._column_count = len(self._file.schema_arrow)
+        self._job_types = job_types
+        self._chunk = chunk or 0
+        self._next_row = 0
+        self._recent: list[Any] = []
+        """The batches that the next chunk may need. `_recent_end` is the number of the row after them."""
+        self._recent_end = 0
+        self._columns = _Columns(self._file.schema_arrow, job_types.payload)
+        self.types = self._columns.types
+        self._records: Iterator[bytes | Unreadable] | None = None
+        self._chunks: Any = None
+
+    def read(self, count: int, size_bytes: int) -> Block:
+        if self._records is None:
+            self._records = self._encode_rows()
+        records = {}
+        for record in self._records:
+            records[self._next_row] = record
+            size_bytes -= len(record if isinstance(record, bytes) else record.raw)
+            if len(records) == count or size_bytes <= 0:
+                break
+        return Block.of(records)
+
+    def read_chunk(self, chunk_rows: int, size_bytes: int, stop_row: int | None = None) -> Any:
+        """Return the next rows as an Arrow table, or None at the end of the file. The table ends at the next multiple
+        of `chunk_rows`, or earlier at `size_bytes` or `stop_row`. `read` must not be called afterwards.
+        """
+        from palm.connectors.files.formats.parquet_chunks import ParquetChunks  # imports pyarrow
+
+        if self._chunks is None:
+            # Functions that take bytes may rely on chunks being as small as when they were measured as JSON.
+            as_json = not self._job_types.takes_tables()
+            batches = _batches(self._file, self._next_row, self._batch_rows(chunk_rows, size_bytes))
+            self._chunks = ParquetChunks(batches, as_json=as_json)
+        count = chunk_rows - self._next_row % chunk_rows
+        if stop_row is not None:
+            count = min(count, stop_row - self._next_row)
+        table = self._chunks.take(count, size_bytes)
+        self._next_row += 0 if table is None else len(table)
+        return table
+
+    def gives_wide_tables(self) -> bool:
+        return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
+
+    def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
+        groups = map(self._file.metadata.row_group, range(self._file.num_row_groups))
+        row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
+        max_rows = _MAX_WIDE_BATCH_ROWS if self.gives_wide_tables() else _MAX_CHUNK_BATCH_ROWS
+        wanted = min(max(chunk_rows, _BATCH_ROWS), max_rows)
+        return min(wanted, size_bytes // (row_bytes + 1) + 1)
+
+    def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
+        return self._job_types.encode_row(self._columns.with_objects(row))
+
+    def _encode_rows(self) -> Iterator[bytes | Unreadable]:
+        for batch in _batches(self._file, self._next_row, _BATCH_ROWS):
+            while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
+                del self._recent[0]
+            self._recent.append(batch)
+            self._recent_end = self._next_row + len(batch)
+            try:
+                rows = batch.to_pylist()
+            except _CONVERSION_ERRORS:
+                rows = None
+            for index in range(len(batch)):
+                self._next_row += 1
+                try:
+                    record = self._encode(rows[index] if rows else batch.slice(index, 1).to_pylist()[0])
+                except (*_CONVERSION_ERRORS, AttributeError):
+                    record = Unreadable(_unconvertible_column(batch.slice(index, 1), self._encode))
+                if isinstance(record, Unreadable) and self._chunk:
+                    record = record.raw  # a chunk is not JSON, and the record only counts its size
+                elif isinstance(record, Unreadable):
+                    record = Unreadable(f"{self._name}, row {self._next_row}: {record.reason}", record.raw)
+                yield record
+
+    def last_rows(self, count: int) -> Any:
+        """Return the rows that `read` has returned last, as an Arrow table."""
+        table = import_pyarrow().Table.from_batches(self._recent)
+        del self._recent[:-1]
+        return table.slice(len(table) - (self._recent_end - self._next_row) - count, count)
+
+    def row_group_starts(self) -> list[int]:
+        """Return the number of rows before each row group."""
+        metadata = self._file.metadata
+        sizes = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+        return list(accumulate(sizes[:-1], initial=0))
+
+    def tell(self) -> Any:
+        return self._next_row
+
+    def seek(self, offset: Any) -> None:
+        self._next_row = offset
+
+
+def _batches(file: Any, first_row: int, batch_rows: int) -> Iterator[Any]:
+    """Yield the rows from `first_row` on.
+
+    As a method, this would form a cycle with its reader, which would keep pyarrow's buffers until a garbage collection.
+    """
+    start = 0
+    for group in range(file.num_row_groups):
+        rows = file.metadata.row_group(group).num_rows
+        if start + rows <= first_row:
+            start += rows
+            continue
+        for batch in file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
+            yield batch.slice(min(max(first_row - start, 0), len(batch)))
+            start += len(batch)
+
+
+def _open_exactly(file: BinaryIO) -> Any:
+    """Open a Parquet file with a unit that holds all its INT96 timestamps, which Spark and Hive write.
+
+    Nanoseconds overflow outside the years 1677 to 2262, and microseconds may drop digits. pyarrow reports neither.
+    """
+    open_as = partial(import_pyarrow().parquet.ParquetFile, file, pre_buffer=False, buffer_size=1 << 20)
+    in_ns = open_as()
+    if not (paths := [column.path for column in in_ns.schema if column.physical_type == "INT96"]):
+        return in_ns
+    in_us = open_as(coerce_int96_timestamp_unit="us")
+    overflows = has_nanoseconds = False
+    for batches in zip(
+        *(reader.iter_batches(columns=paths, use_threads=False) for reader in (in_ns, in_us)), strict=True
+    ):
+        for ns, us in zip(*(_timestamps_in(batch.columns) for batch in batches), strict=True):
+            overflows |= ns // 1000 != us
+            has_nanoseconds |= (ns - us * 1000) % 2**64 != 0
+    if overflows and has_nanoseconds:
+        raise BadRequest(
+            "its INT96 timestamps have both nanoseconds and years outside 1677 to 2262: write them as TIMESTAMP_MICROS"
+        )
+    return in_us if overflows else in_ns
+
+
+def _timestamps_in(arrays: list[Any]) -> Iterator[int]:
+    """Yield the timestamps in Arrow arrays, at any depth, as integers."""
+    for array in arrays:
+        if str(array.type).startswith("timestamp"):
+            yield from array.drop_null().cast("int64").to_pylist()
+        elif array.type.num_fields:
+            yield from _timestamps_in(array.flatten() if str(array.type).startswith("struct") else [array.values])
+
+
+class _Columns:
+    """The column types of a file. A map is a JSON object, unless the function's field is a list of pairs."""
+
+    def __init__(self, schema: Any, hinted_fields: Callable[[], Mapping[str, Field] | None]) -> None:
+        from palm.connectors.files.formats.arrow_columns import is_json_text  # imports pyarrow
+
+        self.types: dict[str, ColumnType] = {}
+        self._nested: dict[str, ColumnType] = {}
+        for field in schema:
+            has_maps = "map<" in str(field.type)
+            hint = (hinted_fields() or {}).get(field.name) if has_maps else None
+            self.types[field.name] = _column_type(field.type, hint.type if hint else None)
+            if is_json_text(field):
+                self.types[field.name] = "json[text]"
+            elif has_maps:
+                self._nested[field.name] = self.types[field.name]
+
+    def with_objects(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Replace the lists of pairs that pyarrow returns for maps. Raises ValueError if a map has a key twice."""
+        return dict(_with_objects(row, self._nested)) if self._nested else row
+
+
+def _with_objects(value: Any, column_type: ColumnType) -> Any:
+    if isinstance(value, dict) and isinstance(column_type, dict):
+        return {name: _with_objects(item, column_type.get(name)) for name, item in value.items()}
+    if isinstance(value, list) and isinstance(column_type, list):
+        return [_with_objects(item, column_type[0]) for item in value]
+    if isinstance(value, list) and kind_of(column_type) == "json":
+        if len(dict(value)) < len(value):
+            raise ValueError("its map has a key twice")
+        *_, item_type = None, *map_members(column_type)
+        return {key: _with_objects(item, item_type) for key, item in value}
+    return value
+
+
+def _column_type(arrow_type: Any, hint: ColumnType) -> ColumnType:
+    name = str(arrow_type)
+    if name.startswith("struct"):
+        hints = hint if isinstance(hint, dict) else {}
+        return {field.name: _column_type(field.type, hints.get(field.name)) for field in arrow_type}
+    if name.startswith("map"):
+        *_, item_hint = None, *map_members(hint)
+        key, item = _column_type(arrow_type.key_type, None), _column_type(arrow_type.item_type, item_hint)
+        is_object = not isinstance(hint, list) and kind_of(key) in ("string", "int64", "date32", "uuid")
+        return map_of(key, item) if is_object else [{"key": key, "value": item}]
+    if hasattr(arrow_type, "value_type"):
+        item_type = _column_type(arrow_type.value_type, hint[0] if isinstance(hint, list) else None)
+        return item_type if name.startswith("dictionary") else [item_type]
+    if name.startswith("timestamp"):
+        return f"timestamp[{'ns' if arrow_type.unit == 'ns' else 'us'}{', tz=UTC' if arrow_type.tz else ''}]"
+    # These details matter only if the usual type of a sink's column would be too narrow.
+    if name.startswith("decimal") and (arrow_type.scale > 18 or arrow_type.precision - arrow_type.scale > 20):
+        return f"decimal[{arrow_type.precision}, {arrow_type.scale}]"
+    return "int64[unsigned]" if name == "uint64" else _KINDS.get(re.split(r"[\d\[(]", name)[0])
+
+
+def _unconvertible_column(row: Any, encode: Callable[[dict[str, Any]], object]) -> str:
+    for name, column in zip(row.column_names, row.columns, strict=True):
+        try:
+            encode({name: column[0].as_py()})
+        except (*_CONVERSION_ERRORS, AttributeError) as error:
+            return f"the value in column {name!r} cannot be converted to JSON: {error}"
+    return "the row cannot be converted to JSON"
+
+
+def json_rows(batch: Any, *, spell_out_floats: bool) -> Rows:
+    """Convert an Arrow batch to rows for a JSON encoder. Raises ValueError if a value has no such form."""
+    for index, field in enumerate(batch.schema):
+        if str(field.type) == "time64[ns]":  # Python would drop the nanoseconds
+            batch = batch.set_column(index, field.name, batch.column(index).cast("string"))
+        elif "time64[ns]" in str(field.type):
+            raise ValueError(f"the times in the column {field.name!r} would lose their nanoseconds")
+    rows: Rows = list(map(_Columns(batch.schema, dict).with_objects, batch.to_pylist()))
+    floats = [field.name for field in batch.schema if re.search("float|double", str(field.type))]
+    for row in rows if spell_out_floats else ():
+        for name in floats:
+            row[name] = _spell_out_floats(row[name])
+    return rows
+
+
+def read_parquet(file: BinaryIO, result_types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
+    """Yield the JSON rows of a file that a job has written, in batches, each with its column types.
+
+    Release 0.4.0 wrote a dict as unmarked JSON text, or as a struct with None for each key that only other rows have.
+    The job's `result_types` identify such columns.
+    """
+    parquet = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False)
+    columns, results = _Columns(parquet.schema_arrow, dict), result_types if isinstance(result_types, dict) else {}
+    dicts = {name: results[name] for name in columns.types if kind_of(results.get(name)) == "json"}
+    texts = {name for name in dicts if columns.types[name] == "string"}
+    structs = {name for name in dicts if map_members(dicts[name]) and isinstance(columns.types[name], dict)}
+    types = columns.types | {name: dicts[name] for name in texts | structs}
+    encode = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
+    for batch in parquet.iter_batches(_BATCH_ROWS, use_threads=False):
+        rows = [_spell_out_floats(columns.with_objects(row)) for row in batch.to_pylist()]
+        for row in rows:
+            row.update((name, typed_value(row[name], "json[text]")) for name in texts)
+            row.update((name, _without_nulls(row[name])) for name in structs if row[name])
+        yield decode_result(encode(rows), StringForm.OTHER, [types]), types
+
+
+def _without_nulls(struct: dict[str, Any]) -> dict[str, Any]:
+    return {key: item for key, item in struct.items() if item is not None}
+
+
+def _spell_out_floats(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _spell_out_floats(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_spell_out_floats, value))
+    return str(Decimal(value)) if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def import_pyarrow() -> Any:
+    try:
+        import pyarrow.parquet
+    except ImportError as error:
+        raise BadRequest(f"Parquet files need pyarrow: pip install pyarrow ({error})") from error
+    return pyarrow

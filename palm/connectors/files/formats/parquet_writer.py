@@ -1,0 +1,246 @@
+"""Writes rows to Parquet files. Import this module only after `import_pyarrow` has succeeded."""
+
+from __future__ import annotations
+
+import io
+import logging
+import re
+import zlib
+from itertools import chain
+from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
+
+import pyarrow.parquet
+
+from palm.connectors.files.formats.arrow_columns import ColumnSurvey, completed, to_array, written_type
+from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
+from palm.connectors.files.formats.csv_writer import Rows
+from palm.connectors.files.formats.line_batches import batches_of_lines, decode_typed_rows, typed_batches
+from palm.connectors.files.formats.parquet import read_parquet
+from palm.connectors.files.formats.parquet_encodings import encoding_options
+from palm.connectors.files.formats.row_groups import row_groups
+from palm.connectors.files.formats.table_schema import Schema as Schema
+from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
+from palm.connectors.files.storage.locations import Location
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.stored_records import RecordKind
+from palm.named_jobs.streams.tables import StateTable
+from palm.payloads.column_types import ColumnType
+
+Batches = Iterable[tuple[Rows, ColumnType]]
+"""Batches of JSON rows, each with its column types."""
+
+_DOUBTFUL_ZERO = re.compile(rb"-(?:0|(?<=[eE]-)\d{3,})\s*[,}]")
+"""Matches -0 and numbers that may be too small for a float, which pyarrow's parser reads differently from Python."""
+
+
+def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[str] = ()) -> Schema:
+    """Return a schema that holds all the rows. A column whose values have no common type becomes text.
+
+    Unless `is_final` is set, the types leave room for the rows of later files. `dicts` are the columns that have the
+    hint `dict`.
+    """
+    columns: dict[str, ColumnSurvey] = {}
+    for rows, types in batches:
+        for name in dict.fromkeys(chain.from_iterable(rows)):
+            columns.setdefault(name, ColumnSurvey()).add([row.get(name) for row in rows], _at(types, name))
+    return pyarrow.schema(
+        column.field(name, is_final=is_final, is_dict=name in dicts) for name, column in columns.items()
+    )
+
+
+def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
+    """Raises ResultRejected if the schema cannot hold a value unchanged."""
+    write_tables(file, schema, (table_of(schema, rows, types) for rows, types in batches))
+
+
+def write_tables(file: BinaryIO, schema: Schema, tables: Iterable[Any]) -> None:
+    groups = row_groups(schema, tables)
+    group = next(groups, None)
+    with pyarrow.parquet.ParquetWriter(file, schema, **encoding_options(group)) as writer:
+        while group is not None:
+            writer.write_table(group)
+            group = next(groups, None)
+
+
+class WrittenFiles(NamedTuple):
+    """The files that a job has written to a folder. `list_names` finds them, and `scratch` is the sink's directory."""
+
+    location: Location
+    list_names: Callable[[], list[str]]
+    scratch: str
+    types: ColumnType
+
+    def read_all(self) -> Batches:
+        return chain.from_iterable(map(self._read, self.list_names()))
+
+    def rewrite_all(self, schema: Schema) -> None:
+        for name in self.list_names():
+            with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
+                write_parquet(file, schema, self._read(name))
+
+    def _read(self, name: str) -> Batches:
+        with self.location.open_for_reading(name) as file:
+            yield from read_parquet(file, self.types)
+
+
+class FolderSchema:
+    """The schema that all files of a sink share. It is kept in the journal, so it outlasts restarts and retries.
+
+    Readers of a folder take the schema of its first file, and convert the other files to it. A column's type therefore
+    never changes once the column has had a value. The hint `datetime` leaves one detail to the first value:
+    if that has a time zone, the earlier files are written again with it.
+    """
+
+    def __init__(self, job: JobContext, url: str) -> None:
+        self._job = job
+        self._url = url
+        self._states = StateTable(job.id, RecordKind.PARQUET_SCHEMA)
+        self._key = (zlib.crc32(ascii(url).encode()), b"")
+
+    def fit_lines(self, lines: bytes, files: WrittenFiles) -> list[Any]:
+        """Like `fit`, for JSON Lines."""
+        stored = self.load()
+        # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
+        earlier = files.read_all() if stored is None else ()
+        schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
+        self._change(stored, schema, files)
+        return tables
+
+    def fit(self, tables: list[Any], files: WrittenFiles | None) -> list[Any]:
+        """Extend the schema to hold tables, and return them as they are to be written. `files` is None for the parts
+        of a single file. Raises ResultRejected if the schema cannot hold a value unchanged.
+        """
+        stored = self.load()
+        schema, tables = fit_tables(stored, tables)
+        self._change(stored, schema, files)
+        return tables
+
+    def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
+        """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
+        stored, own = self.load(), load_schema(serialized)
+        schema = own if stored is None else extended(stored, own)
+        written = written_schema(schema)
+        for field in written_schema(own):
+            known = written.field(field.name)
+            if not (pyarrow.types.is_null(field.type) or field.type == known.type):
+                return False
+        schema = allowing_nulls_of(schema, own)
+        self._change(stored, schema, files)
+        return True
+
+    def _change(self, stored: Schema | None, schema: Schema, files: WrittenFiles | None) -> None:
+        if files is not None and (stored is None or schema != stored):
+            self._reconcile(stored, schema, files)
+        if stored is None or schema != stored:
+            with self._job.journal.transaction() as tx:
+                self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
+
+    def _reconcile(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
+        """Rewrite the earlier files for a new schema, or warn that they differ from it."""
+        written = written_schema(schema)
+        earlier = {field.name: field.type for field in written_schema(stored or [])}
+        if stored is None or _has_gained_zone(stored, schema):
+            files.rewrite_all(written)
+        elif changed := [field.name for field in written if earlier.get(field.name) != field.type]:
+            remedy = "declare the column in the function's return hint"
+            if self._job.types and self._job.types.returns_tables():
+                remedy = "always return a pyarrow.Table that has the column, with a type"
+            logging.getLogger("palm.client").warning(
+                "the earlier files of %s lack the column %s or its type: read the folder with an option that merges "
+                "schemas, such as DuckDB's union_by_name, or %s",
+                self._url,
+                " and ".join(map(repr, changed)),
+                remedy,
+            )
+
+    def load_serialized(self) -> bytes | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return self._states.load(tx, [self._key]).get(self._key)
+
+    def load(self) -> Schema | None:
+        return load_schema(stored) if (stored := self.load_serialized()) else None
+
+
+def load_schema(serialized: bytes) -> Schema:
+    return pyarrow.ipc.read_schema(pyarrow.py_buffer(serialized))
+
+
+def folder_tables(
+    stored: Schema | None, lines: bytes, types: ColumnType, hints: JobTypes | None, earlier: Batches = ()
+) -> tuple[Schema, list[Any]]:
+    """Convert JSON Lines for a folder that has the schema `stored`. Returns the folder's new schema, which also holds
+    the rows `earlier`, and the tables to write. Raises ResultRejected if a value would change.
+    """
+    parts = [lambda: io.BytesIO(lines)]
+    likely = stored
+    if stored is None and not earlier:
+        likely = _schema_of_first_vector(lines, types, hints)
+    if likely is not None and _is_settled(likely, hints) and not _DOUBTFUL_ZERO.search(lines):
+        # pyarrow creates no objects that should fit in the cache, and each call costs as much as a thousand rows.
+        tables = [parse_lines(batch, likely, types) for batch in batches_of_lines(parts, scale=8)]
+        if all(table is not None for table in tables):  # so the rows add nothing to the schema
+            return likely, tables
+    schema = _schema_with_hints(chain(earlier, typed_batches(parts, types)), hints)
+    if stored is not None:
+        schema = extended(stored, schema)
+    written = written_schema(schema)
+    return schema, [table_of(written, *batch) for batch in typed_batches(parts, types)]
+
+
+def _schema_of_first_vector(lines: bytes, types: ColumnType, hints: JobTypes | None) -> Schema | None:
+    """Return the schema of the first row if it has a list of floats, whose survey would cost more than writing it.
+
+    Its other columns must have JSON's own types, because a decimal's digits and a time zone depend on all rows.
+    """
+    rows = decode_typed_rows(io.BytesIO(lines).readline(), types)
+    schema = _schema_with_hints([(rows, types)], hints)
+    if set(schema.types) - set(NATIVE_KINDS) != {VECTOR}:
+        return None
+    if not rows or schema.names != list(rows[0]):  # later rows would decide the order of the missing columns
+        return None
+    return schema
+
+
+def _is_settled(schema: Schema, hints: JobTypes | None) -> bool:
+    """Whether no timestamp can still gain a zone, and the function's hints have nothing that the schema lacks."""
+    return bool(schema == written_schema(schema) == extended(schema, _schema_with_hints([], hints)))
+
+
+def _schema_with_hints(batches: Batches, hints: JobTypes | None) -> Schema:
+    """Return a schema for the rows, with all columns of the function's return hint."""
+    declared = hints.declared_columns() if hints else {}
+    # A field with the hint `dict` can have any keys, whichever the source's rows have had so far.
+    free: dict[str, ColumnType] = dict.fromkeys(hints.dict_columns() if hints else (), "json")
+    typed = ((rows, types | free if isinstance(types, dict) else types) for rows, types in batches)
+    schema = choose_schema(typed, is_final=False)
+    if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object
+        return schema
+    return extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
+
+
+def _has_gained_zone(before: Schema, after: Schema) -> bool:
+    """Whether a timestamp that the earlier files have without a zone, and without any value, now has one."""
+    return any(
+        completed(written_type(field.type), written_type(after.field(field.name).type))
+        != written_type(after.field(field.name).type)
+        for field in before
+    )
+
+
+def table_of(schema: Schema, rows: Rows, types: ColumnType) -> Any:
+    arrays = []
+    for field in schema:
+        try:
+            arrays.append(to_array([row.get(field.name) for row in rows], _at(types, field.name), field))
+        except ValueError as error:
+            raise ResultRejected(
+                f"the column {field.name!r} has the type {field.type} in the earlier files, which cannot hold the "
+                f"value unchanged ({error}): declare a type for all its values in the function's return hint"
+            ) from error
+    return pyarrow.Table.from_arrays(arrays, schema=schema)
+
+
+def _at(types: ColumnType, name: str) -> ColumnType:
+    return types.get(name) if isinstance(types, dict) else types if name == "value" else None

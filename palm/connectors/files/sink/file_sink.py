@@ -1,0 +1,370 @@
+"""Writes results to files, each of which appears atomically.
+
+If the path contains `{id}`, each batch of results is written to its own file. The file name depends only on the batch,
+so repeating a write is harmless. Without `{id}`, the batches are saved as part files in a hidden directory, and merged
+into one file when the job ends. `record_folder.py` has the partitions and the replacement of a folder.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import posixpath
+import re
+import zlib
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Callable, Iterator, Sequence
+from urllib.parse import quote
+
+from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.formats.parquet import import_pyarrow
+from palm.connectors.files.formats.readers import format_of
+from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.writers import Opener, encode_lines, tables_of, write_file
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.sink.folder_layout import file_name_for
+from palm.connectors.files.sink.merge_progress import MergeProgress
+from palm.connectors.files.sink.record_folder import Attempt, RecordFolder
+from palm.connectors.files.sink.source_end import never_ends
+from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained, split_compression
+from palm.connectors.files.storage.many_files import find_missing, real_paths, rename_all
+from palm.connectors.files.write_options import WriteOptions
+from palm.errors import BadRequest, ConnectorError, PalmError
+from palm.named_jobs.connector import JobContext, Output
+from palm.payloads.column_types import ColumnType
+
+if TYPE_CHECKING:
+    from palm.connectors.files.formats.parquet_writer import FolderSchema
+
+LINGER_S = 5.0
+"""How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
+
+_LOG = logging.getLogger("palm.client")
+OPENED_MARKER = "opened"
+"""The file that is in the hidden directory from the start of a run until `finish`."""
+
+_PLACEHOLDER = re.compile(r"(?!\{id\})\{\w*\}")
+_BINARY_SUFFIX = re.compile(
+    r"\.(xls[xmb]?|ods|numbers|docx?|pdf|avro|orc|arrows?|feather|ipc|db|sqlite3?|duckdb|mdb|accdb|dbf|h5|hdf5|nc|np[yz]"
+    r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
+    re.IGNORECASE,
+)
+
+
+class FileSink:
+    """The implementation of `Files` as a sink."""
+
+    def __init__(
+        self, location: Location, options: ReadOptions, job: JobContext, write_options: WriteOptions | None = None
+    ) -> None:
+        self._write_options = write_options = write_options or WriteOptions()
+        self._location = location
+        self._job = job
+        self._target = target = location.pattern
+        self._is_single_file = "{id}" not in target
+        stem = split_compression(target)[0]
+        fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
+        self.format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
+        delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
+        self.csv_options = delimiter, options.spreadsheet
+        self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
+        self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
+        self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
+        self.linger_s = 0.0 if self.format == "whole" else LINGER_S
+        with self._translate_errors():
+            is_special = self._is_single_file and (self.format == "whole" or location.is_special())
+        if "*" in target or is_special:
+            raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
+        if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
+            raise BadRequest(
+                f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet for one file, "
+                f"or a path such as 'out/{{id}}{suffix[0]}' for a file for each result"
+            )
+        if self._is_single_file and (placeholder := _PLACEHOLDER.search(target)):
+            _LOG.warning("%s is the name of one file: only {id} is replaced, and not %s", location.url, placeholder[0])
+        if not self._is_single_file and (placeholder := _PLACEHOLDER.search(location.url)):
+            _LOG.warning(
+                "%s has %s as part of a name, because only {id} is replaced: for a folder for each value of a column, "
+                "pass partition_by=%r",
+                location.url,
+                placeholder[0],
+                placeholder[0][1:-1],
+            )
+        self._expects_text = options.format is None and format_of(stem) is None and self.format == "lines"
+        for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format", "nulls", "quoting"):
+            if getattr(options, option) or getattr(options, option) is False:
+                raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
+        if options.spreadsheet and self.format != "csv":
+            raise BadRequest(f"spreadsheet=True applies only to CSV files, and not to {location.url}")
+        self._check_write_options()
+        if self.format == "parquet":
+            import_pyarrow()
+        self._folder: RecordFolder | None = None
+        if not self._is_single_file and self.format != "whole":
+            self._folder = RecordFolder(location, self.format, write_options, self.scratch, job)
+        with self._translate_errors():  # fails before any work is done if the directory is not writable
+            location.check_bucket()
+            # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
+            # the journal has lost the record of that merge.
+            if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
+                self._write_bytes(f"{self.scratch}/append", b"")
+            self._write_bytes(f"{self.scratch}/{OPENED_MARKER}", b"")
+            if self._folder is not None:
+                self._folder.open()
+
+    def _check_write_options(self) -> None:
+        options, url = self._write_options, self._location.url
+        if options.partition_by and (self._is_single_file or self.format not in ("csv", "jsonl", "parquet")):
+            raise BadRequest(
+                f"partition_by needs a folder of CSV, JSON Lines or Parquet files, and not {url}: use a path such as "
+                "'out/{id}.parquet'"
+            )
+        if options.replace and self.format == "whole":
+            raise BadRequest(
+                f"replace=True cannot be used with {url}, which gets a file for each result: use a folder of record "
+                "files, such as 'out/{id}.jsonl'"
+            )
+        if options.replace and never_ends(self._job.source):
+            raise BadRequest(
+                f"replace=True changes {url} when the job has finished, but its source never ends: omit it, or pass "
+                "follow=False to the source"
+            )
+
+    def write(self, output: Output) -> None:
+        with self._translate_errors():
+            if self.format == "whole":
+                names = [file_name_for(self._target, id) for id in output.ids]
+                for name, payload in zip(names, output.payloads, strict=True):
+                    self._write_bytes(name, payload)
+                return
+            if self.format == "parquet" and self._folder is not None:
+                self._warn_of_pairs()
+                self._folder.write_parquet(output)
+                return
+            if self.format == "parquet" and has_tables(output.payloads):
+                self._write_table_part(output)
+                return
+            lines = encode_lines(output, self.format)
+            if not lines:  # the results were empty tables
+                return
+            self._warn_of_pairs()
+            if self._expects_text:
+                self._warn_if_binary(lines)
+            if self._folder is None:
+                self._write_bytes(f"{self.scratch}/{output.id}.part", lines)
+            else:
+                self._folder.write_text(output, lines, partial(self._write_lines, output.types))
+
+    def _write_lines(self, types: ColumnType, name: str, final: str, lines: bytes, columns: Sequence[str]) -> None:
+        self._write_file(name, final, [lambda: io.BytesIO(lines)], types, columns=columns)
+
+    def _write_table_part(self, output: Output) -> None:
+        from palm.connectors.files.sink.table_parts import write_part  # imports pyarrow
+
+        if tables := tables_of(output):
+            tables = self._folder_schema().fit(tables, None)
+            with self._location.open_for_writing(f"{self.scratch}/{output.id}.part", self.scratch) as file:
+                write_part(file, tables)
+
+    def _warn_of_pairs(self) -> None:
+        if self.format in ("csv", "parquet") and self._job.types:
+            self._job.types.warn_of_pairs(self._location.url)
+
+    def _warn_if_binary(self, lines: bytes) -> None:
+        try:
+            lines.decode()
+        except UnicodeDecodeError:
+            self._expects_text = False
+            _LOG.warning(
+                "%s is one file with a line for each result, but the results are not text: "
+                "to get a file for each result, start a new job with a path such as 'out/{id}'",
+                self._location.url,
+            )
+
+    def _write_bytes(self, name: str, content: bytes) -> None:
+        with self._location.open_for_writing(name, self.scratch, compress_as=name) as file:
+            file.write(content)
+
+    def _folder_schema(self) -> FolderSchema:
+        from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
+
+        return FolderSchema(self._job, self._location.url)
+
+    # -- the files that the workers of a direct job have written to the hidden directory ------------------------------
+
+    def stored_schema(self) -> bytes | None:
+        return self._folder_schema().load_serialized() if self.format == "parquet" else None
+
+    def adopt_schema(self, schema: bytes) -> bool:
+        """See `FolderSchema.adopt`."""
+        with self._translate_errors():
+            types = self._job.types.result() if self._job.types else None
+            files = self._folder.written_files(types) if self._folder else None
+            return self._folder_schema().adopt(schema, files)
+
+    def find_missing(self, names: Sequence[str]) -> list[str]:
+        """Return those of the workers' files that are not in the hidden directory."""
+        with self._translate_errors():
+            missing = find_missing(self._location, [f"{self.scratch}/{name}" for name in names])
+        return list(map(posixpath.basename, missing))
+
+    def publish(self, attempts: Sequence[Attempt]) -> None:
+        """Move committed files to their places, or make them parts of the single file, unless that has been done."""
+        self._warn_of_pairs()
+        with self._translate_errors():
+            if self._folder is not None:
+                self._folder.publish(attempts)
+            else:
+                rename_all(self._location, {f"{self.scratch}/{name}": self._place_of(id) for name, id, _ in attempts})
+
+    def _place_of(self, id: str) -> str:
+        if self._is_single_file:
+            return f"{self.scratch}/0-{quote(id, safe='')}.part"  # sorts before the part of any commit
+        return file_name_for(self._target, id)
+
+    # -- the start and the end of a job -------------------------------------------------------------------------------
+
+    def find_overwritten(self, source: Location, files: Sequence[FileInfo] | None = None) -> str | None:
+        """Return the path of one of the source's files that this sink may write or delete, or None.
+
+        `files` spares a listing of the source.
+        """
+        location = self._location
+        is_comparable = type(source.fs) is type(location.fs)
+        if not (is_comparable or self._write_options.replace and is_chained(source.url)):
+            return None
+        with self._translate_errors():
+            paths = real_paths(source, source.matches() if files is None else files)
+            if self._folder is not None:
+                return self._folder.find_input(source, paths)
+        output = re.compile(".+".join(map(re.escape, (location.root + self._target).split("{id}"))))
+        return next((path for real, path in paths.items() if is_comparable and output.fullmatch(real)), None)
+
+    def finish(self) -> None:
+        with self._translate_errors():
+            if self._folder is not None:
+                self._folder.finish()
+                return
+            if self._is_single_file:
+                self._merge()
+            self._location.remove_directory(self.scratch)
+
+    def _merge(self) -> None:
+        """Merge the new part files into the output file, after any results that this job has already written there.
+
+        The merged output is written to a temporary file that is named after the last part file. The temporary file's
+        name is recorded in the journal before the temporary file replaces the output file. Each part is therefore
+        merged exactly once, even after a crash at any step. A job that has failures and no results keeps the old file.
+        """
+        location, scratch = self._location, self.scratch
+        merged = self._last_merged()
+        names = location.names_in(scratch)
+        has_merged = merged is not None or "append" in names
+        if f"{merged}.merged" in names:
+            location.rename(f"{scratch}/{merged}.merged", self._target)
+        ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
+        ids = [part_id for part_id in ids if not merged or part_id > merged]
+        if not ids and (has_merged or self._keeps_old_file() and location.exists(self._target)):
+            return
+        last = ids[-1] if ids else ""
+        parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
+        is_appending = has_merged and location.exists(self._target)
+        open_existing = partial(location.open_for_reading, self._target) if is_appending else None
+        types = self._job.types.result() if self._job.types else None
+        progress = MergeProgress(self._job, location.url, parts)
+        self._write_file(
+            f"{scratch}/{last}.merged", self._target, progress.parts, types, open_existing, progress.restart
+        )
+        progress.finish()
+        self._record_merge(merged, last)
+        location.rename(f"{scratch}/{last}.merged", self._target)
+
+    def _write_file(
+        self,
+        name: str,
+        compress_as: str,
+        parts: Sequence[Opener],
+        types: ColumnType,
+        open_existing: Opener | None = None,
+        on_restart: Callable[[], None] = lambda: None,
+        columns: Sequence[str] = (),
+    ) -> None:
+        has_warned = bool(self._csv.formula)
+        write = partial(
+            write_file,
+            format=self.format,
+            parts=parts,
+            types=types,
+            csv=self._csv,
+            open_existing=open_existing,
+            dicts=self._job.types.dict_columns() if self._job.types else (),
+            columns=columns,
+        )
+        open_file = partial(self._location.open_for_writing, name, self.scratch, compress_as=compress_as)
+        if self.format == "parquet" and (schema := self._folder_schema().load()) is not None:  # it has had tables
+            from palm.connectors.files.sink.table_parts import merge_parts  # imports pyarrow
+
+            merge_parts(open_file, schema, parts, open_existing, types)
+            return
+        try:
+            with open_file() as file:
+                write(file, may_restart=True)
+        except NewColumn:
+            on_restart()
+            with open_file() as file:
+                write(file)
+        if self._csv.formula and not has_warned:
+            _LOG.warning(
+                "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "
+                "spreadsheet=True",
+                self._location.url,
+                self._csv.formula,
+            )
+
+    def _has_outputs(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(tx.execute("SELECT 1 FROM palm_sinks WHERE job = ? LIMIT 1", [self._job.id]))
+
+    def _keeps_old_file(self) -> bool:
+        """Whether a job without results leaves the single file as it is, instead of emptying it."""
+        return self._has_failures() or self._write_options.replace and not self._has_read()
+
+    def _has_read(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND sent > 0", [self._job.id]))
+
+    def _has_failures(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(
+                tx.execute("SELECT 1 FROM palm_failures WHERE job = ? LIMIT 1", [self._job.id])
+                or tx.execute("SELECT 1 FROM palm_emitted WHERE job = ? AND failures > 0 LIMIT 1", [self._job.id])
+            )
+
+    def _last_merged(self) -> str | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT last_part FROM palm_merged_files JOIN palm_jobs ON id = job WHERE token = ? AND path = ?",
+                [self._job.token, self._location.url],
+            )
+        return rows[0][0] if rows else None
+
+    def _record_merge(self, before: str | None, last: str) -> None:
+        with self._job.journal.transaction() as tx:
+            changed = tx.execute(
+                """INSERT INTO palm_merged_files (job, path, last_part) SELECT id, ?, ? FROM palm_jobs WHERE token = ?
+                ON CONFLICT (job, path) DO UPDATE SET last_part = excluded.last_part
+                WHERE palm_merged_files.last_part = ? RETURNING job""",
+                [self._location.url, last, self._job.token, before],
+            )
+        if not changed:
+            raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except PalmError:
+            raise
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error

@@ -1,0 +1,256 @@
+"""A sink's folder of record files: one file for each output and partition, with one schema if they are Parquet."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
+
+from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.read_options import Format
+from palm.connectors.files.sink.folder_layout import FolderLayout
+from palm.connectors.files.sink.folder_records import FolderRecords
+from palm.connectors.files.sink.partitioning import PartitionCount, Partitioner, hints_without
+from palm.connectors.files.sink.replacement import Replacement
+from palm.connectors.files.sink.source_end import surely_ends
+from palm.connectors.files.storage.locations import Location, is_chained, split_compression
+from palm.connectors.files.storage.many_files import for_each, rename_all
+from palm.connectors.files.write_options import WriteOptions
+from palm.named_jobs.connector import JobContext, Output
+from palm.payloads.column_types import ColumnType
+
+if TYPE_CHECKING:
+    from palm.connectors.files.formats.parquet_writer import FolderSchema, WrittenFiles
+
+_LOG = logging.getLogger("palm.client")
+_HAS_LOOKED = b"looked"
+"""The key of the record which says that the job has looked for the files of other jobs."""
+
+
+class Attempt(NamedTuple):
+    """A file that a worker of a direct job has written. `name` is its name in the hidden directory."""
+
+    name: str
+    id: str
+    partition: str = ""
+
+
+class RecordFolder:
+    """Places the files of one run. With `replace`, they stay in the hidden directory `scratch` until `finish`."""
+
+    def __init__(
+        self, location: Location, format: Format, options: WriteOptions, scratch: str, job: JobContext
+    ) -> None:
+        self._location, self._format, self._scratch, self._job = location, format, scratch, job
+        self._columns = options.partition_by
+        self._layout = FolderLayout(location, options.partition_by)
+        self._partitioner = Partitioner(options.partition_by, location, format) if options.partition_by else None
+        self._replacement = Replacement(location, self._layout, scratch, job) if options.replace else None
+        self._partition_count = PartitionCount(location.url)
+        self._csv_columns: list[str] = []
+        """The columns that the partitions of this run have had so far."""
+
+    def open(self) -> None:
+        if self._replacement is not None:
+            self._replacement.open()
+        elif surely_ends(self._job.source) and not self._columns:
+            self._warn_of_other_jobs()
+
+    def finish(self) -> None:
+        if self._replacement is not None:
+            if self._replacement.finish(self._match_schema):
+                self._warn_of_later_jobs()
+            return
+        self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
+        self._location.remove_directory(self._scratch)
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+
+    def write_text(self, output: Output, lines: bytes, write: Callable[[str, str, bytes, Sequence[str]], None]) -> None:
+        """Write an output's lines. `write` gets a file's name, its final name, its lines and its first columns."""
+        groups = {"": lines}
+        if self._partitioner is not None:
+            partitioned = self._partitioner.split_lines(lines, output.types)
+            groups = partitioned.groups()
+            if self._format == "csv":
+                self._csv_columns = column_names([partitioned.lines], self._csv_columns)
+
+        def write_group(name: str, final: str, partition: str) -> None:
+            write(name, final, groups[partition], self._csv_columns)
+
+        self._write_files(output.id, list(groups), write_group)
+
+    def write_parquet(self, output: Output) -> None:
+        from palm.connectors.files.formats.parquet_writer import write_tables  # imports pyarrow
+
+        groups = self._fit(output)
+
+        def write_group(name: str, final: str, partition: str) -> None:
+            tables = groups[partition]
+            write_tables(content := io.BytesIO(), tables[0].schema, tables)
+            with self._location.open_for_writing(name, self._scratch, compress_as=final) as file:
+                file.write(content.getbuffer())
+
+        self._write_files(output.id, list(groups), write_group)
+
+    def _fit(self, output: Output) -> dict[str, list[Any]]:
+        """Return the tables of each partition, in the folder's schema. Raises ResultRejected before any change."""
+        from palm.connectors.files.sink import partition_tables  # imports pyarrow
+
+        schema, files, partitioner = self.schema(), self.written_files(output.types), self._partitioner
+        if partitioner is None and has_tables(output.payloads):
+            tables = tables_of(output)
+            return {"": schema.fit(tables, files)} if tables else {}
+        if partitioner is None:
+            return {"": schema.fit_lines(encode_lines(output, "parquet"), files)}
+        if has_tables(output.payloads):
+            tables, partitions = partition_tables.split_results(partitioner, output)
+            tables = schema.fit(tables, files) if tables else []
+        else:
+            lines, names = partitioner.split_lines(encode_lines(output, "parquet"), output.types)
+            tables, partitions = schema.fit_lines(lines, files), [partition_tables.encode_partitions(names)]
+        return {partition: [table] for partition, table in partition_tables.group_tables(tables, partitions)}
+
+    def _write_files(self, id: str, partitions: Sequence[str], write: Callable[[str, str, str], None]) -> None:
+        finals = {partition: self._final_name(id, partition) for partition in partitions}
+        names = finals
+        if self._replacement is not None:
+            names = {partition: self._staged_name(self._replacement, final) for partition, final in finals.items()}
+        for_each(self._location, lambda partition: write(names[partition], finals[partition], partition), partitions)
+        if self._replacement is not None and partitions:
+            self._replacement.stage({names[partition]: finals[partition] for partition in partitions})
+
+    def publish(self, attempts: Sequence[Attempt]) -> None:
+        """Give committed files their places, unless that has been done."""
+        finals = {f"{self._scratch}/{name}": self._final_name(id, partition) for name, id, partition in attempts}
+        if self._replacement is None:
+            rename_all(self._location, finals)
+        elif self._staged_suffix:
+            staged = {name: self._staged_name(self._replacement, final) for name, final in finals.items()}
+            rename_all(self._location, staged)
+            self._replacement.stage({staged[name]: final for name, final in finals.items()})
+        else:
+            self._replacement.stage(finals)
+
+    def _final_name(self, id: str, partition: str) -> str:
+        name = self._layout.name_for(f"{self._job.token}-{id}", partition)
+        self._partition_count.add(partition)
+        return name
+
+    def _staged_name(self, replacement: Replacement, final: str) -> str:
+        return replacement.staged_name(final) + self._staged_suffix
+
+    @property
+    def _staged_suffix(self) -> str:
+        """The suffix of a compressed Parquet file, which may have to be read again to change its schema."""
+        pattern = self._location.pattern
+        return pattern.removeprefix(split_compression(pattern)[0]) if self._format == "parquet" else ""
+
+    # -- the schema ---------------------------------------------------------------------------------------------------
+
+    def schema(self) -> FolderSchema:
+        from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
+
+        hints = self._job.types and hints_without(self._job.types, self._columns)
+        return FolderSchema(self._job._replace(types=hints), self._location.url)
+
+    def written_files(self, types: ColumnType) -> WrittenFiles:
+        from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow
+
+        return WrittenFiles(self._location, self._own_files, self._scratch, types)
+
+    def _own_files(self) -> list[str]:
+        return [*self._published_files(), *(self._replacement.staged_files() if self._replacement else ())]
+
+    def _published_files(self) -> list[str]:
+        return [file.name for file in self._location.matches(self._layout.glob_for(self._job.token))]
+
+    def _match_schema(self, staged: list[str], kept: list[str]) -> None:
+        if self._format == "parquet" and self._columns:
+            from palm.connectors.files.sink.kept_schema import match_kept_schema  # imports pyarrow
+
+            match_kept_schema(self._location, self._scratch, staged, kept, self._published_files)
+        elif self._format == "csv" and staged and kept:
+            self._compare_headers(staged[0], kept[0])
+
+    def _compare_headers(self, new: str, old: str) -> None:
+        from fsspec.core import OpenFile
+
+        location, headers = self._location, []
+        compression = split_compression(location.pattern)[1]  # the name of a staged file does not show it
+        for name in new, old:
+            with suppress(FileNotFoundError), OpenFile(location.fs, location.root + name, "rb", compression) as file:
+                headers.append(file.readline().decode(errors="replace").rstrip())
+        if len(set(headers)) > 1:
+            _LOG.warning(
+                "the new files of %s have the header %.200r, but its other partitions have %.200r: read the folder "
+                "with an option that merges schemas, such as DuckDB's union_by_name",
+                location.url,
+                *headers,
+            )
+
+    # -- the files of other jobs --------------------------------------------------------------------------------------
+
+    def find_input(self, source: Location, paths: Mapping[str, str]) -> str | None:
+        """Return an input that this job has written or may delete. `paths` comes from `real_paths`."""
+        location = self._location
+        old = self._replacement.old_files() if self._replacement else []
+        if is_chained(source.url):  # a cache or an archive, whose paths are not those of the files beneath it
+            text = "\n".join([source.url, *paths])
+            return next((location.root + name for name in old if name in text), None)
+        if type(source.fs) is not type(location.fs):
+            return None
+        own = (real.removeprefix(location.root) for real in paths if self._job.token in real)
+        resolve = os.path.realpath if location.is_local else str
+        for name in [*filter(self._layout.is_job_file, own), *old]:
+            if (path := paths.get(resolve(location.root + name))) is not None:
+                return path
+        return None
+
+    def _warn_of_other_jobs(self) -> None:
+        records, layout = FolderRecords(self._job, self._location.url), self._layout
+        if records.get(_HAS_LOOKED) is not None:
+            return
+        with suppress(Exception):  # every filesystem has its own exceptions, and credentials may allow only writing
+            if name := self._find_replaceable():
+                _LOG.warning(
+                    "%s has files of another job, such as %r, and readers of the folder will get their rows too: "
+                    "a job with replace=True would delete them",
+                    layout.folder_url,
+                    name,
+                )
+            elif (name := layout.find_other_layout()) and self._job.token not in name:
+                _LOG.warning(
+                    "%s has files of another job, such as %r, and readers of the folder may get their rows too: "
+                    "replace=True would delete them only with that job's path and partition_by",
+                    layout.folder_url,
+                    name,
+                )
+        records.save({_HAS_LOOKED: b"1"})
+
+    def _warn_of_later_jobs(self) -> None:
+        """Report the files that the job's first replacement has left. Later runs expect to find corrections."""
+        records = FolderRecords(self._job, self._location.url)
+        if records.get(_HAS_LOOKED) is not None:
+            return
+        with suppress(OSError):
+            if name := self._find_replaceable():
+                _LOG.warning(
+                    "%s keeps files that another job has written since this one first started, such as %r, and "
+                    "readers of the folder will get their rows too: a new job with replace=True would delete them",
+                    self._layout.folder_url,
+                    name,
+                )
+        records.save({_HAS_LOOKED: b"1"})
+
+    def _find_replaceable(self) -> str | None:
+        """Return a file of another job that has this sink's shape, in a partition that this job has written."""
+        layout, token = self._layout, self._job.token
+        if not self._columns:
+            return layout.find_other_job(token)
+        names = list(layout.list_job_files())
+        written = {layout.partition_of(name) for name in names if token in name}
+        return next((name for name in names if token not in name and layout.partition_of(name) in written), None)

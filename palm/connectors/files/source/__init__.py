@@ -1,0 +1,1 @@
+"""Turns the files that match a glob into the messages of a job."""

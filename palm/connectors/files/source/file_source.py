@@ -1,0 +1,352 @@
+"""Reads the files that match a glob in the order of their names, and continues from a saved position after a restart.
+
+A position consists of a file name, an offset in that file, and checksums. A later run uses the checksums to detect
+changes to the data that was already read. The size of a position does not depend on the number of files.
+"""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any, Callable, Iterator, Mapping, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.parquet import ParquetRows
+from palm.connectors.files.formats.readers import Reader, open_reader, read_records
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.source import chunks, parquet_checksum
+from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.storage.locations import FileInfo, Location, error_text
+from palm.core.text.printable import encodable
+from palm.errors import ConnectorError, JobChanged
+from palm.named_jobs.connector import Batch, RecordBatch
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.source_records import records_of
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import Field
+from palm.wire.source_record import Record
+
+BATCH_RECORDS = 4096
+BATCH_FILES = 32
+"""The maximum number of files to open for one batch. Opening a remote file takes tens of milliseconds, and the job
+should not wait long for its first batch.
+"""
+BATCH_BYTES = 4 << 20
+"""A batch of records ends as soon as its total size reaches this limit."""
+
+_NO_MORE_FILES = "last"
+
+
+class Position(msgspec.Struct):
+    """An offset in one file, and a summary of the files that were read before it.
+
+    Attributes:
+        version: The file's size, modification time and ETag, and a hash of the parsing options. If `version` is
+            unchanged, the file offset in `mark` is still valid.
+        checksum: The CRC-32 of the records that have been read from the file.
+        mark: The reader's offset. At the end of a file, it is `_NO_MORE_FILES` or None.
+        earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
+        listed_at: The newest modification time among the files when they were listed.
+    """
+
+    file: str = ""
+    version: str = ""
+    records: int = 0
+    checksum: int = 0
+    mark: Any = None
+    is_at_end: bool = True
+    earlier_files: int = 0
+    earlier_checksum: int = 0
+    listed_at: float = 0
+
+
+class FileSource:
+    """The implementation of `Files` as a source. It keeps the current file open between calls to `read`."""
+
+    def __init__(
+        self,
+        location: Location,
+        options: ReadOptions,
+        types: JobTypes,
+        hinted_fields: Callable[[], Mapping[str, Field]],
+    ) -> None:
+        self._types = types
+        self._hinted_fields = hinted_fields
+        self._location = location
+        self._options = options
+        self._partitions = Partitions([])
+        self._constants: dict[str, Any] = {}
+        """The partition columns of the current file."""
+        self._stack = ExitStack()
+        self._files: list[FileInfo] = []
+        self._next_file = 0
+        """The index of the next file to open."""
+        self._current = Position()
+        self._returned_position: Any = ()
+        """The position that `read` last returned. If `read` is called with a different position, the source lists and
+        opens the files again.
+        """
+        self._reader: Reader | None = None
+        self._line_jumps: dict[int, int | None] = {}
+        """The line of each record that was read last, by its index, unless it follows from the record before it."""
+        self._format: Format = "whole"
+
+    def read(self, position: Any) -> Batch | None:
+        returned, self._returned_position = self._returned_position, ()
+        try:
+            batch = self._restore(position) if position != returned else None
+            batch = batch or self._next_batch()
+        except (JobChanged, ConnectorError):
+            raise
+        except Exception as error:  # every filesystem and decompressor has its own exceptions
+            name = f"{self._current.file} in {self._location.url}" if self._current.file else self._location.url
+            name = self._location.url if self._current.file == self._location.pattern else name
+            raise ConnectorError(f"{name} cannot be read: {error_text(error)}") from error
+        self._returned_position = batch.position if batch else position
+        return batch
+
+    @property
+    def last_file(self) -> str:
+        return encodable(self._files[-1].name) if self._files else ""
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def _next_batch(self) -> Batch | None:
+        """Read the next batch. With the `chunk` option, the batch bundles several records into one message. Otherwise
+        the batch has one message per record, and may span several files. If a whole file is sent as one message, the
+        file's name is the message id.
+        """
+        payloads: list[bytes | Unreadable] = []
+        ids: list[str] = []
+        origins: dict[int, Record] = {}
+        free_bytes = BATCH_BYTES
+        for _ in range(BATCH_FILES):
+            if self._current.is_at_end and not self._open_next():
+                break
+            is_whole = self._format == "whole"
+            if payloads and is_whole != bool(ids):
+                break
+            if chunk_rows := chunks.chunk_rows(self._options, self._format, self._types):
+                if payloads:
+                    break
+                return self._next_chunk(chunk_rows)
+            if self._format in chunks.ROW_FORMATS:
+                self._types.warn_of_rows_as_text()
+            records, size = (
+                self._read_records(2, 1 << 62)
+                if is_whole
+                else self._read_records(BATCH_RECORDS - len(payloads), free_bytes)
+            )
+            origins.update(self._origins(len(payloads)))
+            payloads += records
+            ids += [encodable(self._current.file)] if is_whole else []
+            free_bytes -= size
+            if free_bytes <= 0 or len(payloads) >= BATCH_RECORDS:
+                break
+        else:
+            return RecordBatch(payloads, self._position(), ids or None, origins)
+        return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
+
+    def _next_chunk(self, chunk_rows: int) -> Batch:
+        """Read one message with several records, and one for each record among them that is unreadable."""
+        file, reader, constants = self._current.file, self._reader, self._constants
+        as_table = chunks.sends_tables(self._format, self._types)
+        if isinstance(reader, ParquetRows):
+            first_row = self._current.records + 1
+            if (table := self._read_parquet_chunk(reader, chunk_rows)) is None:
+                return RecordBatch([], self._position())
+            origins = {0: Record(file=encodable(file), line=first_row)}
+            if not as_table:
+                return RecordBatch([chunks.parquet_file_of(table, constants)], self._position(), records=origins)
+            chunk = chunks.chunk_of_parquet(table, file, first_row, constants, self._types)
+        else:
+            records, _ = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
+            origins = dict(islice(self._origins(0), 1))
+            if not (as_table and records):
+                messages = chunks.as_chunk(records, reader, self._format, constants)
+                return self._chunk_batch(messages, None, origins)
+            lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
+            chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
+        tables = [] if chunk.table is None else [chunks.payload_of(chunk.table)]
+        return self._chunk_batch([*tables, *chunk.failures], chunk.ids, origins)
+
+    def _chunk_batch(
+        self, messages: Sequence[bytes | Unreadable], ids: Sequence[str] | None, origins: dict[int, Record]
+    ) -> Batch:
+        """Return a chunk and its failures. Only the first message is known to begin on the chunk's first line."""
+        if len(messages) > 1:
+            origins[1] = Record(file=encodable(self._current.file))
+        return RecordBatch(messages, self._position(), ids, origins)
+
+    def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
+        current = self._current
+        table = reader.read_chunk(chunk_rows, chunks.parquet_chunk_bytes(self._options, reader), stop_row)
+        if table is not None:
+            current.checksum = parquet_checksum.continued(current.checksum, current.records, table)
+            current.records += len(table)
+        current.is_at_end = table is None or current.records == reader.row_count
+        return table
+
+    def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
+        """Return up to `count` records of the current file, and their size."""
+        records: list[bytes | Unreadable] = []
+        size, checksum, crc32 = 0, self._current.checksum, zlib.crc32
+        reader, next_line, self._line_jumps = self._reader, None, {}
+        assert reader is not None, "a file is open"
+        for (lines, values), block_bytes in read_records(reader, count, free_bytes):
+            self._current.is_at_end = not values
+            is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
+            for index, line in enumerate(lines[:1] if is_consecutive else lines, len(records)):
+                if line != next_line or line is None:
+                    self._line_jumps[index] = line
+                next_line = line and (lines[-1] if is_consecutive else line) + 1
+            records += values
+            size += block_bytes
+            for value in values:
+                checksum = crc32(value.raw if isinstance(value, Unreadable) else value, checksum + 1)
+        self._current.records += len(records)
+        self._current.checksum = checksum
+        return (add_columns(records, self._constants) if self._constants else records), size
+
+    def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
+        """Yield the entries of `RecordBatch.records` for the records that were read last."""
+        name = encodable(self._current.file)
+        return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
+
+    def _position(self) -> Any:
+        if self._current.is_at_end or self._reader is None:
+            self._current.mark = _NO_MORE_FILES if self._next_file == len(self._files) else None
+        else:
+            self._current.mark = self._reader.tell()
+        return msgspec.structs.asdict(self._current)
+
+    def _open_next(self, *, use_hints: bool = True) -> bool:
+        if self._next_file == len(self._files):
+            return False
+        file, current = self._files[self._next_file], self._current
+        current.earlier_checksum = _files_checksum(
+            self._files[current.earlier_files : self._next_file], current.earlier_checksum
+        )
+        current.earlier_files = self._next_file
+        self._next_file += 1
+        current.file, current.version, current.records, current.checksum, current.is_at_end = (
+            file.name,
+            self._version(file),
+            0,
+            0,
+            False,
+        )
+        self._stack.close()
+        fields = self._hinted_fields if use_hints else dict
+        self._reader, self._format = open_reader(
+            self._location, file.name, self._options, self._types, fields, self._stack
+        )
+        self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
+        return True
+
+    def _version(self, file: FileInfo) -> str:
+        return f"{content_version(file)} {zlib.crc32(ascii(self._options).encode())}"
+
+    def _restore(self, position: Any) -> Batch | None:
+        """List the files and seek to `position`. If the file that `position` points into has been deleted, return a
+        batch with one `Unreadable` record that reports the deletion.
+        """
+        self._current, self._reader = Position(), None
+        self._files = files = self._location.matches()
+        saved = Position(**position or {})
+        if not files:
+            self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == _NO_MORE_FILES)
+        self._partitions = Partitions([file.name for file in files])
+        if self._location.is_http:
+            saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
+        earlier = [file for file in files if file.name < saved.file]
+        self._check_earlier(earlier, saved)
+        self._next_file = len(earlier)
+        listed_at = max([saved.listed_at, *(file.changed_at for file in files)])
+        self._current = msgspec.structs.replace(
+            saved,
+            is_at_end=True,
+            earlier_files=len(earlier),
+            earlier_checksum=_files_checksum(earlier),
+            listed_at=listed_at,
+        )
+        if self._next_file < len(files) and files[self._next_file].name == saved.file:
+            self._continue_file(saved)
+        elif not saved.is_at_end:
+            removed = Unreadable(f"{saved.file} was removed after its first {saved.records} records had been read")
+            return Batch([removed], self._position())
+        return None
+
+    def _check_empty_listing(self, saved: Position, *, is_new: bool, is_done: bool) -> None:
+        """Raise ConnectorError if a wrong path or a missing volume is the likely reason why no file matches."""
+        if missing := self._location.missing_parent(saved.file):
+            raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
+        if is_new:
+            raise ConnectorError(f"no file matches {self._location.url}")
+        if not is_done and self._location.is_in_empty_directory():
+            raise ConnectorError(
+                f"the job has read {self._location.url} only up to {saved.file}, and the directory is now empty: mount "
+                "its volume, or if the files were removed on purpose, create an empty file _SUCCESS in it"
+            )
+
+    def _check_earlier(self, earlier: list[FileInfo], saved: Position) -> None:
+        if _files_checksum(earlier) == saved.earlier_checksum:
+            return
+        newer = [file.name for file in earlier if file.changed_at > saved.listed_at]
+        if newer or len(earlier) >= saved.earlier_files:  # otherwise, finished files were only removed
+            raise JobChanged(
+                f"{', '.join(newer[:3]) or 'a file'} in {self._location.url} was added or changed after the job had "
+                f"read up to {saved.file}: undo that, or give new files names that sort later"
+            )
+
+    def _continue_file(self, saved: Position) -> None:
+        is_unchanged = saved.version == self._version(self._files[self._next_file])
+        if is_unchanged and saved.is_at_end:
+            self._next_file += 1
+            return
+        self._open_next()
+        if is_unchanged and saved.mark is not None and self._reader is not None:
+            self._reader.seek(saved.mark)
+            self._current.records, self._current.checksum = saved.records, saved.checksum
+            return
+        if not self._skip_to(saved) and not self._matches_without_hints(saved):
+            raise JobChanged(
+                f"the first {saved.records} records of {self._location.root}{saved.file} have changed since the job "
+                f"read them: restore the file, and the options with which it was read"
+            )
+        if self._format == "whole" and saved.records:
+            self._current.is_at_end = True
+
+    def _skip_to(self, saved: Position) -> bool:
+        """Skip the records that an earlier run has read, and return whether they are the same."""
+        json_rows = parquet_checksum.json_rows_in(saved.checksum, saved.records)
+        while self._current.records < json_rows and not self._current.is_at_end:
+            self._read_records(min(json_rows - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        reader = self._reader
+        while self._current.records < saved.records and not self._current.is_at_end and isinstance(reader, ParquetRows):
+            self._read_parquet_chunk(reader, BATCH_RECORDS, saved.records)
+        return (self._current.records, self._current.checksum) == (saved.records, saved.checksum)
+
+    def _matches_without_hints(self, saved: Position) -> bool:
+        """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""
+        self._next_file -= 1
+        self._open_next(use_hints=False)
+        is_same = self._skip_to(saved)
+        self._next_file -= 1
+        self._open_next()
+        self._skip_to(saved)
+        return is_same
+
+
+def content_version(file: FileInfo) -> str:
+    """Return the part of a position's version that does not depend on the options."""
+    return f"{file.size} {file.changed_at}{file.etag}"
+
+
+def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
+    for file in files:
+        checksum = zlib.crc32(ascii((file.name, file.size)).encode(), checksum)
+    return checksum

@@ -1,0 +1,71 @@
+"""Reads the columns that Spark, Hive and pyarrow keep in the names of folders, as in `sales/country=DE/0.parquet`."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Any, Callable, Iterable, Mapping, Sequence
+from urllib.parse import unquote
+
+import msgspec
+
+from palm.connectors.files.formats.csv_cells import OMITTED, CellParser
+from palm.connectors.files.read_options import Format, ReadOptions
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import Field, type_of_hint
+
+_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
+_INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")
+_NULL = "__HIVE_DEFAULT_PARTITION__"
+
+
+class Partitions:
+    """The partition columns of a list of files. Except in CSV files, a column whose values are all plain integers has
+    the type int.
+
+    Attributes:
+        columns: The columns that have a value in any of the files.
+        text_columns: The columns that are text.
+    """
+
+    def __init__(self, names: Sequence[str], text_columns: Iterable[str] = ()) -> None:
+        """`text_columns` are those that other files have shown to be text."""
+        cells = {cell for name in names for cell in _cells_in(name).items()}
+        self.columns = {column for column, cell in cells if cell is not None}
+        self.text_columns = {column for column, cell in cells if cell is not None and not _INTEGER.fullmatch(cell)}
+        self.text_columns.update(text_columns)
+
+    def columns_of(
+        self, name: str, format: Format, options: ReadOptions, hinted_fields: Callable[[], Mapping[str, Field]]
+    ) -> dict[str, Any]:
+        """Return the value of each partition column for one file. Only formats with rows have any."""
+        if format in ("lines", "whole"):
+            return {}
+        columns: dict[str, Any] = {}
+        for column, cell in _cells_in(name).items():
+            # An incremental job keeps a column's type even if a later folder does not fit. "007" must not become 7.
+            is_text = format == "csv" or column in self.text_columns or not _INTEGER.fullmatch(cell or "0")
+            field = Field("string" if is_text else "int64", True)
+            if column in options.types:
+                field = Field(type_of_hint(options.types[column]), True)
+            elif (hinted := hinted_fields().get(column)) and hinted.type:
+                field = hinted
+            columns[column] = cell
+            with suppress(ValueError):  # the function rejects the text, and names the column
+                columns[column] = cell and CellParser(column, field, None, ".").parse(cell)
+        return {column: value for column, value in columns.items() if value is not OMITTED}
+
+
+def add_columns(records: list[bytes | Unreadable], columns: dict[str, Any]) -> list[bytes | Unreadable]:
+    """Add columns to each record that is a JSON object and does not have them."""
+    decode, extended = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode, []
+    for record in records:
+        if isinstance(record, bytes) and record.lstrip().startswith(b"{"):
+            row = decode(record)
+            record = msgspec.json.encode(row | columns | row)
+        extended.append(record)
+    return extended
+
+
+def _cells_in(name: str) -> dict[str, str | None]:
+    return {unquote(column): None if cell == _NULL else unquote(cell) for column, cell in _FOLDER.findall(name)}
