@@ -47,7 +47,7 @@ RENAMED = {
     "palm.connectors.files.file_source": "palm.connectors.files.source.file_source",
     "palm.connectors.files.finished_files": "palm.connectors.files.source.finished_files",
     "palm.connectors.files.folder_layout": "palm.connectors.files.sink.folder_layout",
-    "palm.connectors.files.folder_records": "palm.connectors.files.sink.folder_records",
+    "palm.connectors.files.folder_records": "palm.connectors.files.sink.sink_state",
     "palm.connectors.files.incremental_source": "palm.connectors.files.source.incremental_source",
     "palm.connectors.files.kept_schema": "palm.connectors.files.sink.kept_schema",
     "palm.connectors.files.line_batches": "palm.connectors.files.formats.line_batches",

@@ -12,9 +12,9 @@ from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.sink.folder_layout import FolderLayout
-from palm.connectors.files.sink.folder_records import FolderRecords
 from palm.connectors.files.sink.partitioning import PartitionCount, Partitioner, hints_without
 from palm.connectors.files.sink.replacement import Replacement
+from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import surely_ends
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
 from palm.connectors.files.storage.many_files import for_each, rename_all
@@ -45,6 +45,7 @@ class RecordFolder:
         self, location: Location, format: Format, options: WriteOptions, scratch: str, job: JobContext
     ) -> None:
         self._location, self._format, self._scratch, self._job = location, format, scratch, job
+        self._state = SinkState(job, location.url)
         self._columns = options.partition_by
         self._layout = FolderLayout(location, options.partition_by)
         self._partitioner = Partitioner(options.partition_by, location, format) if options.partition_by else None
@@ -211,8 +212,8 @@ class RecordFolder:
         return None
 
     def _warn_of_other_jobs(self) -> None:
-        records, layout = FolderRecords(self._job, self._location.url), self._layout
-        if records.get(_HAS_LOOKED) is not None:
+        layout = self._layout
+        if self._state.get(_HAS_LOOKED) is not None:
             return
         with suppress(Exception):  # every filesystem has its own exceptions, and credentials may allow only writing
             if name := self._find_replaceable():
@@ -229,12 +230,11 @@ class RecordFolder:
                     layout.folder_url,
                     name,
                 )
-        records.save({_HAS_LOOKED: b"1"})
+        self._state.save({_HAS_LOOKED: b"1"})
 
     def _warn_of_later_jobs(self) -> None:
         """Report the files that the job's first replacement has left. Later runs expect to find corrections."""
-        records = FolderRecords(self._job, self._location.url)
-        if records.get(_HAS_LOOKED) is not None:
+        if self._state.get(_HAS_LOOKED) is not None:
             return
         with suppress(OSError):
             if name := self._find_replaceable():
@@ -244,7 +244,7 @@ class RecordFolder:
                     self._layout.folder_url,
                     name,
                 )
-        records.save({_HAS_LOOKED: b"1"})
+        self._state.save({_HAS_LOOKED: b"1"})
 
     def _find_replaceable(self) -> str | None:
         """Return a file of another job that has this sink's shape, in a partition that this job has written."""

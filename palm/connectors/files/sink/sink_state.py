@@ -8,9 +8,10 @@ from typing import Mapping
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateTable
+from palm.ports.journal import Transaction
 
 
-class FolderRecords:
+class SinkState:
     """Bytes by key, for one sink of one job. They are deleted with the job."""
 
     def __init__(self, job: JobContext, url: str) -> None:
@@ -35,9 +36,18 @@ class FolderRecords:
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""
         with self._job.journal.transaction() as tx:
-            # The write waits for a takeover that is under way, and makes a later one wait for this transaction.
-            exists = tx.execute("UPDATE palm_jobs SET retries = retries WHERE id = ? RETURNING 1", [self._job.id])
-            if self._job.check_owner is not None:
-                self._job.check_owner(tx)
-            if exists:
+            if self._lock_job(tx):
                 self._states.save(tx, [(self._sink, key, value) for key, value in records.items()])
+
+    def check_owner(self) -> None:
+        """Raise JobTakenOver if this process has lost the job."""
+        with self._job.journal.transaction() as tx:
+            self._lock_job(tx)
+
+    def _lock_job(self, tx: Transaction) -> bool:
+        """Check the owner, and return whether the job still exists."""
+        # The write waits for a takeover that is under way, and makes a later one wait for this transaction.
+        rows = tx.execute("UPDATE palm_jobs SET retries = retries WHERE id = ? RETURNING 1", [self._job.id])
+        if self._job.check_owner is not None:
+            self._job.check_owner(tx)
+        return bool(rows)
