@@ -1,11 +1,17 @@
-"""An object store in memory, which counts the bytes that it serves and can fail, for tests in the simulator."""
+"""An object store in memory, which records its requests, and can be slow, throttle and fail.
+
+It works in the simulator, where its delays take simulated time, and outside it.
+"""
 
 from __future__ import annotations
 
+import errno
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from random import Random
 
 import fsspec
 from fsspec.registry import _registry
@@ -22,12 +28,87 @@ class ConnectionLost(Exception):
 
 
 @dataclass
+class Request:
+    """`operation` is list, head, read, write, copy or delete. `process` is empty outside the simulator."""
+
+    process: str
+    operation: str
+    name: str
+    began: float
+    ended: float = float("inf")
+
+
+def in_turn(requests: list[Request]) -> int:
+    """Return the round trips: the most requests of which no two overlap. The store must have a delay."""
+    trips, last_end = 0, float("-inf")
+    for ended, began in sorted((request.ended, request.began) for request in requests):
+        if began >= last_end:
+            trips += 1
+            last_end = ended
+    return trips
+
+
+@dataclass
 class Store:
     objects: dict[str, bytes] = field(default_factory=dict)
     served_bytes: int = 0
     key: str = "first"
     """The valid credentials. A connection keeps those that were valid when it was made."""
     fails: Callable[[str, str], bool] = lambda process, operation: False
+    """Whether a request is lost. A HEAD counts as "list" here."""
+    delay_s: Callable[[], float] = lambda: 0
+    """The time that a request takes to arrive, and again that its answer takes."""
+    on_request: Callable[[Request], object] = lambda request: None
+    """Called when a request arrives. It may change `objects`, or raise."""
+    max_at_once: float = float("inf")
+    """Further requests of a process are throttled. They are retried with a backoff, as in s3fs, and then fail."""
+    retries: int = 25
+    requests: list[Request] = field(default_factory=list)
+    in_flight: list[Request] = field(default_factory=list)
+    most_at_once: int = 0
+
+    def make_distant(self, rng: Random) -> None:
+        """Choose delays with which answers overtake each other, and perhaps throttling."""
+        delays, mean_s = Random(rng.random()), rng.choice([0.001, 0.015, 0.05])
+        self.delay_s = lambda: delays.expovariate(1 / mean_s)
+        self.max_at_once = rng.choice([3, 8, float("inf")])
+
+    def select(self, operation: str = "", prefix: str = "") -> list[Request]:
+        """Return the requests of one kind, or of all, for the names that begin with `prefix`."""
+        return [each for each in self.requests if operation in ("", each.operation) and each.name.startswith(prefix)]
+
+    @contextmanager
+    def serve(self, operation: str, path: str) -> Iterator[None]:
+        """Run the block as one request."""
+        process = getattr(current_process(), "name", "")
+        self._throttle(process)
+        request = Request(process, operation, path.removeprefix("shop/"), time.time())
+        self.requests.append(request)
+        self.in_flight.append(request)
+        self.most_at_once = max(self.most_at_once, len(self.in_flight))
+        try:
+            self._travel()
+            if self.fails(process, "list" if operation == "head" else operation):
+                raise ConnectionLost(f"no connection to {operation}")
+            self.on_request(request)
+            yield
+            self._travel()
+        finally:
+            self.in_flight.remove(request)
+            request.ended = time.time()
+
+    def _throttle(self, process: str) -> None:
+        for attempt in range(self.retries + 1):
+            # The requests of a process that was killed never end.
+            recent = [each for each in list(self.in_flight) if each.process == process and each.began > time.time() - 5]
+            if len(recent) < self.max_at_once:
+                return
+            time.sleep(self.delay_s() * 1.5**attempt)
+        raise OSError(errno.EBUSY, "SlowDown")
+
+    def _travel(self) -> None:
+        if delay_s := self.delay_s():
+            time.sleep(delay_s)
 
     def put(self, name: str, content: bytes) -> None:
         self.objects[f"shop/{name}"] = content
@@ -44,46 +125,54 @@ def object_store() -> Iterator[Store]:
     class Upload(AbstractBufferedFile):
         def _upload_chunk(self, final=False):
             if final:
-                self.fs.check("write")
-                store.objects[self.path] = self.buffer.getvalue()
+                with self.fs.request("write", self.path):
+                    store.objects[self.path] = self.buffer.getvalue()
             return final
 
     class Download(AbstractBufferedFile):
         def _fetch_range(self, start, end):
-            if self.details["ETag"] != self.fs.info(self.path)["ETag"]:  # s3fs sends If-Match
-                raise OSError("the object has been replaced")
-            return self.fs.cat_file(self.path, start, end)
+            return self.fs.cat_file(self.path, start, end, if_match=self.details["ETag"])  # as s3fs does
 
     class Filesystem(AbstractFileSystem):
         protocol = "abfs"
+        config_kwargs = {}
 
         def __init__(self, **options):
             super().__init__(**options)
             self.key = options.get("key", store.key)
 
-        def check(self, operation):
-            process = current_process().name
+        def request(self, operation, path):
             if self.key not in (store.key, "client"):
                 raise ConnectionLost("the key has expired")
-            if store.fails(process, operation):
-                raise ConnectionLost(f"no connection to {operation}")
+            return store.serve(operation, path)
 
         def ls(self, path, detail=True, **options):
-            self.check("list")
             prefix, entries = f"{self._strip_protocol(path)}/", {}
-            for name in [name for name in store.objects if name.startswith(prefix)]:
-                child, is_folder, _ = name.removeprefix(prefix).partition("/")
-                entries[child] = self._describe(prefix + child, is_folder=bool(is_folder))
+            with self.request("list", prefix):
+                for name in [name for name in list(store.objects) if name.startswith(prefix)]:
+                    child, is_folder, _ = name.removeprefix(prefix).partition("/")
+                    entries[child] = self._describe(prefix + child, is_folder=bool(is_folder))
             return list(entries.values())
 
+        def find(self, path, detail=False, prefix="", **options):
+            prefix = f"{self._strip_protocol(path)}/{prefix}"
+            with self.request("list", prefix):
+                names = [name for name in sorted(store.objects) if name.startswith(prefix)]
+                return {name: self._describe(name, is_folder=False) for name in names} if detail else names
+
         def info(self, path, **options):
-            self.check("list")
             path = self._strip_protocol(path)
-            if path in store.objects:  # without the listing's quote marks, as some stores answer
-                return (info := self._describe(path, is_folder=False)) | {"ETag": info["ETag"].strip('"')}
-            if path == "shop" or any(name.startswith(f"{path}/") for name in store.objects):
-                return self._describe(path, is_folder=True)
+            with self.request("head", path):
+                if path in store.objects:  # without the listing's quote marks, as some stores answer
+                    return (info := self._describe(path, is_folder=False)) | {"ETag": info["ETag"].strip('"')}
+                if path == "shop" or any(name.startswith(f"{path}/") for name in list(store.objects)):
+                    return self._describe(path, is_folder=True)
             raise FileNotFoundError(path)
+
+        def _content(self, path):
+            if path not in store.objects:
+                raise FileNotFoundError(path)
+            return store.objects[path]
 
         def _describe(self, path, *, is_folder):
             if is_folder:
@@ -91,10 +180,13 @@ def object_store() -> Iterator[Store]:
             content = store.objects[path]
             return {"name": path, "type": "file", "size": len(content), "ETag": f'"{zlib.crc32(content):x}"'}
 
-        def cat_file(self, path, start=None, end=None, **options):
-            self.check("read")
-            content = store.objects[self._strip_protocol(path)][start:end]
-            store.served_bytes += len(content)
+        def cat_file(self, path, start=None, end=None, if_match=None, **options):
+            path = self._strip_protocol(path)
+            with self.request("read", path):
+                content = self._content(path)[start:end]
+                if if_match and if_match != self._describe(path, is_folder=False)["ETag"].strip('"'):
+                    raise OSError("the object has been replaced")
+                store.served_bytes += len(content)
             return content
 
         def _open(self, path, mode="rb", cache_type="readahead", **options):
@@ -103,10 +195,12 @@ def object_store() -> Iterator[Store]:
 
         def cp_file(self, old, new, **options):
             self.info(old)
-            store.objects[new] = store.objects[old]
+            with self.request("copy", new):
+                store.objects[new] = self._content(old)
 
         def rm_file(self, path):
-            store.objects.pop(path, None)
+            with self.request("delete", path):
+                store.objects.pop(path, None)
 
     fsspec.register_implementation("abfs", Filesystem, clobber=True)
     try:

@@ -19,7 +19,7 @@ from palm.connectors.files.formats.writers import column_names, encode_lines, ta
 from palm.connectors.files.sink.file_sink import OPENED_MARKER
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.partitioning import Partitioner, hints_without
-from palm.connectors.files.storage.many_files import for_each
+from palm.connectors.files.storage.concurrency import for_each
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles

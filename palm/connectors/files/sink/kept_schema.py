@@ -15,8 +15,8 @@ import pyarrow.parquet
 
 from palm.connectors.files.formats.parquet_writer import write_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended
+from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import Location
-from palm.connectors.files.storage.many_files import for_each
 from palm.errors import ConnectorError, ResultRejected
 
 

@@ -16,8 +16,9 @@ from palm.connectors.files.sink.partitioning import PartitionCount, Partitioner,
 from palm.connectors.files.sink.replacement import Replacement
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import surely_ends
+from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
-from palm.connectors.files.storage.many_files import for_each, rename_all
+from palm.connectors.files.storage.many_files import rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType

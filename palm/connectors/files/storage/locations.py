@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
+from palm.connectors.files.storage.concurrency import MAX_REQUESTS
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.errors import BadRequest
 
@@ -37,6 +38,8 @@ _UNCHAINED = {"", "file", "memory", "http", "https", *_OBJECT_STORES}
 _LITERAL_START = re.compile(r"[^*?[]*")
 _EXTRA_SLASHES = re.compile(r"(?<=/)/*$|$")
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
+_OTHER_ASYNC_REQUESTS = 10
+"""The writes that overlap on an asynchronous filesystem that is not a known object store."""
 
 
 Info = Mapping[str, Any]
@@ -106,6 +109,12 @@ class Location:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
         protocols = [self.fs.protocol] if isinstance(self.fs.protocol, str) else self.fs.protocol
         self.has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
+        self.is_s3 = self.has_buckets and hasattr(self.fs, "call_s3")
+        self.max_requests = MAX_REQUESTS if self.has_buckets else _OTHER_ASYNC_REQUESTS if self.fs.async_impl else 1
+        if self.is_s3:  # botocore's default is 10 connections
+            config = {"max_pool_connections": MAX_REQUESTS, **self.fs.config_kwargs}
+            storage_options = {**storage_options, "config_kwargs": config}
+            self.max_requests = min(MAX_REQUESTS, config["max_pool_connections"] or MAX_REQUESTS)
         if self.has_buckets:  # fsspec shares its instances, and with them listings that never expire
             self.fs, path = _filesystem(url, {**storage_options, "use_listings_cache": False})
         self.is_local = type(self.fs) is LocalFileSystem

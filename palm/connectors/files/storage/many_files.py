@@ -6,14 +6,10 @@ import os
 import posixpath
 from contextlib import suppress
 from functools import cache
-from typing import Callable, Iterable, Mapping, Sequence, TypeVar
+from typing import Iterable, Mapping, Sequence
 
+from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import FileInfo, Location
-
-Value = TypeVar("Value")
-
-MAX_REQUESTS = 10
-"""The requests that run at once. botocore keeps no more connections than this."""
 
 
 def rename_all(location: Location, names: Mapping[str, str]) -> list[str]:
@@ -78,17 +74,6 @@ def real_paths(location: Location, files: Sequence[FileInfo]) -> dict[str, str]:
         return os.path.realpath(path) if os.path.islink(path) else os.path.join(real_directory(directory), name)
 
     return {resolve(path): path for path in paths}
-
-
-def for_each(location: Location, work: Callable[[str], Value], names: Sequence[str]) -> list[Value]:
-    """Call `work` for each name, and return the results in order."""
-    if not _is_remote(location) or len(names) < 2:
-        return list(map(work, names))
-    # Imported late, because it imports `queue`, which may be the name of a user's script.
-    from concurrent.futures import ThreadPoolExecutor
-
-    with ThreadPoolExecutor(MAX_REQUESTS) as pool:
-        return list(pool.map(work, names))
 
 
 def _is_remote(location: Location) -> bool:

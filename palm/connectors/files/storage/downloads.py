@@ -1,0 +1,44 @@
+"""Downloads the listed version of an object, without first asking the store about it."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from palm.connectors.files.storage.locations import FileInfo, Location
+
+
+def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes:
+    """Return a range of a file in a bucket. Raises OSError if the file no longer has the ETag of `file`.
+
+    This takes one request on S3, and two on other stores, whose libraries do not show the ETag of a download. A
+    response that breaks off is not tried again, so callers fall back to an open file after any exception.
+    """
+    from fsspec.asyn import sync
+
+    path = location.root + file.name
+    if location.is_s3 and location.fs.async_impl:
+        content = sync(location.fs.loop, _get_object, location.fs, path, file, start, stop)
+    else:
+        content = location.fs.cat_file(path, start=start, end=stop) if stop > start else b""
+        current = location.file_info(file.name)
+        _check_etag(file, current.etag if current else None)
+    if len(content) != stop - start:
+        raise OSError(f"{stop - start} bytes were requested, but {len(content)} have arrived")
+    return bytes(content)
+
+
+async def _get_object(fs: Any, path: str, file: FileInfo, start: int, stop: int) -> bytes:
+    bucket, key, _ = fs.split_path(path)
+    byte_range = {"Range": f"bytes={start}-{stop - 1}"} if file.size else {}  # an empty object has no valid range
+    # In fsspec, the underscore marks the coroutine of a public method.
+    response = await fs._call_s3("get_object", Bucket=bucket, Key=key, **byte_range, **fs.req_kw)
+    with closing(response["Body"]) as body:
+        _check_etag(file, response.get("ETag", ""))
+        return bytes(await body.read())
+
+
+def _check_etag(file: FileInfo, etag: str | None) -> None:
+    # Some stores put an ETag in quote marks in one kind of answer, and not in another.
+    if etag is None or etag.strip('"') != file.etag.strip('"'):
+        raise OSError("it has changed while it was being read")
