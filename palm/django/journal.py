@@ -19,7 +19,7 @@ from palm.journal.schema import MIGRATIONS
 from palm.journal.subscriptions import channel_id
 from palm.journal.upgrade import upgrade
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Row, Transaction, confirming
+from palm.ports.journal import Dialect, Row, Statement, Transaction, confirming
 
 VENDORS = ("postgresql", "sqlite")
 
@@ -138,6 +138,10 @@ class DjangoJournal:
         with self._atomic(read_only=False):
             pass
 
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        with self.transaction(read_only=True) as tx:
+            return tx.execute_batch(queries)
+
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         """Deliver nothing, which subscribers must tolerate."""
         return lambda: None
@@ -159,6 +163,9 @@ class DjangoJournal:
             rows = cursor.fetchall() if cursor.description else []
         # psycopg2 returns binary values as memory views.
         return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return [self.execute(*statement) for statement in statements]
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:

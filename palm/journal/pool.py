@@ -7,14 +7,14 @@ import threading
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Callable, Iterator, Protocol, Sequence
+from typing import Callable, Iterator, Protocol, Sequence, TypeVar
 
 from palm.errors import JournalError
 from palm.journal.forks import postponing_forks
 from palm.journal.schema import MIGRATIONS, Migration
 from palm.journal.subscriptions import Listener, Subscriptions
 from palm.journal.upgrade import upgrade
-from palm.ports.journal import TIMEOUT_S, Dialect, Transaction, confirming
+from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, Transaction, confirming
 
 MAX_CONNECTIONS = 8
 """The maximum number of concurrent transactions of one client. Any further transaction waits for a free connection.
@@ -25,6 +25,8 @@ ACQUIRE_TIMEOUT_S = 30.0
 
 TRIM_DELAY_S = 5.0
 """How long after a burst of concurrent transactions all idle connections but one are closed."""
+
+Result = TypeVar("Result")
 
 
 class Connection(Transaction, Protocol):
@@ -37,6 +39,9 @@ class Connection(Transaction, Protocol):
     def commit(self) -> None: ...
     def rollback(self) -> None: ...
     def close(self) -> None: ...
+
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Begin a read-only transaction, and run its only queries. The `commit` that follows takes no round trip."""
 
     def confirm(self) -> None:
         """Roll back, and wait until all that this connection has seen is durable. Raises if it may be out of date."""
@@ -82,6 +87,17 @@ class PooledJournal:
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
+        with self._reserving_connection(read_only):
+            yield from self._transact(read_only)
+
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        with self._reserving_connection(read_only=True):
+            connection, results = self._begin(lambda connection: connection.read(queries))
+            with contextmanager(self._complete)(connection, read_only=True):
+                return results
+
+    @contextmanager
+    def _reserving_connection(self, read_only: bool) -> Iterator[None]:
         key = os.getpid(), self.dialect == "sqlite" and not read_only
         semaphore = self._semaphores.get(key) or self._semaphores.setdefault(
             key, threading.Semaphore(1 if key[1] else MAX_CONNECTIONS)
@@ -93,7 +109,7 @@ class PooledJournal:
             with self._fork_guard():
                 if not self._is_migrated:
                     self._migrate()
-                yield from self._transact(read_only)
+                yield
         finally:
             semaphore.release()
 
@@ -120,7 +136,10 @@ class PooledJournal:
         self._is_migrated = True
 
     def _transact(self, read_only: bool) -> Iterator[Transaction]:
-        connection = self._begin(read_only)
+        connection, _ = self._begin(lambda connection: connection.begin(read_only))
+        yield from self._complete(connection, read_only)
+
+    def _complete(self, connection: Connection, read_only: bool) -> Iterator[Transaction]:
         try:
             with confirming(connection.confirm, read_only):
                 yield connection
@@ -136,7 +155,8 @@ class PooledJournal:
             raise
         self._release(connection)
 
-    def _begin(self, read_only: bool) -> Connection:
+    def _begin(self, begin: Callable[[Connection], Result]) -> tuple[Connection, Result]:
+        """Return a connection on which `begin` has succeeded, and its result."""
         deadline = time.monotonic() + TIMEOUT_S.get()
         while True:
             try:
@@ -144,8 +164,7 @@ class PooledJournal:
             except LookupError:
                 connection, is_new = self._database.connect(), True
             try:
-                connection.begin(read_only)
-                return connection
+                return connection, begin(connection)
             except JournalError as error:
                 connection.close()
                 # Otherwise try another connection, because the server or a fork may have closed this idle one.

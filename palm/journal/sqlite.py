@@ -12,7 +12,7 @@ from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
 from palm.journal import forks, named_pipes, sqlite_checkpoints, sqlite_returning
-from palm.ports.journal import TIMEOUT_S, Dialect, Row
+from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement
 
 LOCK_TIMEOUT_S = 10.0
 """How long a transaction waits for another writer. A writer normally holds the database lock for only milliseconds, but
@@ -145,6 +145,9 @@ class SqliteConnection:
         except _FAILURES as error:
             raise self._journal_error(error) from error
 
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return [self.execute(*statement) for statement in statements]
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:
             self._update_write_protection(sql)
@@ -169,6 +172,10 @@ class SqliteConnection:
             self.checkpoints.run()
             self.rollback()  # only a transaction that begins after the checkpoint can reset the log
             self._lock()
+
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        self.begin(read_only=True)
+        return self.execute_batch(queries)
 
     def _lock(self) -> None:
         # Poll for the write lock here. SQLite's busy handler sleeps for up to 100 ms between attempts, which would let

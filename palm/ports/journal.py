@@ -15,6 +15,11 @@ from palm.errors import JournalError, PalmError
 
 Dialect = Literal["sqlite", "postgresql"]
 Row = tuple[Any, ...]
+Statement = tuple[str, Sequence[Any]]
+"""The text of one SQL statement, and its parameters."""
+
+MAX_BUFFERED_BYTES = 4_096
+"""The size up to which a row's values are written into the SQL text, which saves round trips but doubles bytes."""
 
 TIMEOUT_S: ContextVar[float] = ContextVar("journal_timeout_s", default=float("inf"))
 """The current thread's limit on each wait for the database. Set it with `journal_timeout`."""
@@ -79,6 +84,12 @@ class Transaction(Protocol):
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run one statement and return its rows. Use `RETURNING` to learn which rows a change affected."""
 
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        """Run statements in order and in one round trip, and return the rows of each.
+
+        Each sees the effects of the earlier ones. If one fails, its error is raised, and the later ones do not run.
+        """
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         """Run one statement for each row of parameters. Until the transaction has called `execute`, the statement may
         be buffered, in which case a later statement or the commit raises its error.
@@ -87,8 +98,9 @@ class Transaction(Protocol):
     def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
         """Run one statement, whose rows are not needed, before the next `execute` or the commit.
 
-        PostgreSQL receives the deferred statements and the commit in one request. A process that freezes therefore
-        never holds a lock that they take.
+        It shares the round trip of that call, which may raise its error. PostgreSQL receives the last deferred
+        statements and the commit as one message, unless one has large binary values or hundreds of values. A process
+        that freezes therefore never holds a lock that they take.
         """
 
     def notify(self, channel: str, text: str = "") -> None:
@@ -132,6 +144,9 @@ class Journal(Protocol):
             JournalError: The database failed or refused a statement. If the commit raised the error and the error's
                 `reason` is "unavailable", the transaction may have been committed anyway.
         """
+
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Run queries in a read-only transaction, and return the rows of each. All of it takes one round trip."""
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.

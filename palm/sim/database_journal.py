@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
 
 from palm.journal.pool import PooledJournal
 from palm.journal.urls import database_at
-from palm.ports.journal import Transaction
+from palm.ports.journal import Row, Statement, Transaction
 from palm.sim.journal import SimJournal
 from palm.sim.user_code.effects import OWN_WORK, current_process
 from palm.sim.user_code.origin import current_origin
@@ -48,6 +48,10 @@ class DatabaseJournal(PooledJournal):
         finally:
             OWN_WORK.set(outer_work)
 
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        with self.transaction(read_only=True) as tx:
+            return tx.execute_batch(queries)
+
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         self._listen(channel)
         return self._simulated.subscribe(channel, callback)
@@ -69,6 +73,11 @@ class _WatchedTransaction:
             return method(text, *others)
 
         return run if name in ("execute", "executemany", "defer") else method
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        for text, _ in statements:
+            self.tables.update(_WRITTEN_TABLE.findall(text))
+        return list(self._tx.execute_batch(statements))
 
     def has_changes(self) -> bool:
         if "palm_dispatchers" in self.tables:
