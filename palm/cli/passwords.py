@@ -1,7 +1,7 @@
 """Hides passwords in error messages, which quote arguments and often end up in a log.
 
 Arbitrary text is searched only for `scheme://user:secret@`. Any other secret is hidden only if the command's own
-arguments or `PALM_*` variables contain it, and only next to the text that surrounds it there.
+arguments or environment variables contain it, and only next to the text that surrounds it there.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ _ENDPOINT = re.compile(r"(?:^|,)(?:[\w.=-]+=)?(?:\w+://)?([\w.@-]+:)(?!/)(.+?)(@
 _URL = re.compile(r"""^(?:[^:]*=|-\w)?[\s'"]*(?!https?://[^/:]*:\d+[/,?])[\w+:]+:/?(/[^/:\[]*:)(.+)(@)""", re.DOTALL)
 """The password reaches to the last `@`, because it may have an unescaped one. A web address with a port has none."""
 _PARAMETER = re.compile(r"(password\s*=\s*)('(?:[^'\\]|\\.)*'|[^\s&]+)()", re.IGNORECASE)
+_PASSWORD_VARIABLE = re.compile(r"(PASSWORD|PASSWD|_PASS|_PWD)$", re.IGNORECASE)
+"""The name of a variable whose whole value is a password, such as `PGPASSWORD`."""
 
 MIN_CUT_CHARS = 8
 """A message may quote only the start of a long argument. This much of a secret is enough to recognize it."""
@@ -34,21 +36,34 @@ class _Secret(NamedTuple):
 
 def hide_passwords(text: str, arguments: Sequence[str] = ()) -> str:
     """Replace passwords with asterisks. `arguments` are searched for secrets in addition to `sys.argv`."""
+    secrets = []
     for secret in _given_secrets([*sys.argv[1:], *arguments]):
         for spelling in dict.fromkeys((secret.text, one_line(secret.text), repr(secret.text)[1:-1])):
-            text = _hide(text, secret._replace(text=spelling))
+            secrets.append(secret._replace(text=spelling))
+    # Two passwords may begin alike. Hiding only that beginning would leave the rest unrecognizable.
+    secrets.sort(key=lambda secret: len(secret.text), reverse=True)
+    for secret in secrets:
+        text = text.replace("".join(secret), f"{secret.before}***{secret.after}")
+    for secret in secrets:
+        text = _hide_if_cut(text, secret)
     return _IN_TEXT.sub(r"\1***", text)
 
 
 def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
-    variables = [value for name, value in os.environ.items() if name.startswith("PALM_")]
+    variables = []
+    for name, value in os.environ.items():
+        if not name.startswith("PALM_"):  # in free text, the word after an empty value is not a password
+            value = value.replace("password= ", "")
+        variables.append(value)
     for value in arguments + variables:
         in_addresses = _ENDPOINT.findall(value) or _URL.findall(value)
         if not in_addresses:  # a URL may be one word of a command, or a string in JSON
             in_addresses = [found for word in value.replace('"', " ").split() for found in _URL.findall(word)]
         yield from map(_Secret._make, in_addresses + _PARAMETER.findall(value))
-    if password := os.environ.get("PALM_ETCD_PASSWORD"):
-        yield from (_Secret(":", password, "@"), _Secret("password=", password, ""))
+    for name, password in os.environ.items():
+        if password and _PASSWORD_VARIABLE.search(name):
+            yield _Secret(":", password, "@")
+            yield _Secret("password=", password, "")
     for option, value in pairwise(arguments):
         if (
             re.fullmatch(r"--?([\w-]+-)?password", option) and value
@@ -56,8 +71,7 @@ def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
             yield _Secret(f"{option} ", value, "")
 
 
-def _hide(text: str, secret: _Secret) -> str:
-    text = text.replace("".join(secret), f"{secret.before}***{secret.after}")
+def _hide_if_cut(text: str, secret: _Secret) -> str:
     if len(secret.text) < MIN_CUT_CHARS:
         return text
     first, *rest = text.split(secret.before + secret.text[:MIN_CUT_CHARS])

@@ -170,11 +170,12 @@ def test_text_without_a_password_is_printed_whole(text: str, capsys: pytest.Capt
     assert capsys.readouterr().err == f"palm call: {text}\n"
 
 
-@pytest.mark.parametrize("source", ["argument", "variable"])
+@pytest.mark.parametrize("source", ["argument", "variable", "DATABASE_URL"])
 @pytest.mark.parametrize("text", CONNECTION_STRINGS)
 def test_given_password_is_hidden_only_in_its_context(source: str, text: str, monkeypatch) -> None:
     monkeypatch.setattr("sys.argv", ["palm", "jobs", *["--journal", text] * (source == "argument")])
     monkeypatch.setenv("PALM_JOURNAL", text if source == "variable" else "")
+    monkeypatch.setenv("DATABASE_URL", text if source == "DATABASE_URL" else "")
     hidden = hide_passwords(f"cannot open {text!r:.200} for hunter2")
     assert hidden.count("hunter2") == 1 and hidden.endswith(" for hunter2") and "***" in hidden
 
@@ -217,6 +218,14 @@ def test_password_of_etcd_is_hidden_in_a_context(monkeypatch) -> None:
     monkeypatch.setenv("PALM_ETCD_PASSWORD", "shop")
     text = "shop cannot use root:{0}@10.0.0.1:2379 or password={0}"
     assert hide_passwords(text.format("shop")) == text.format("***")
+
+
+@pytest.mark.parametrize("text", ["postgresql://shop:{}@10.0.0.2/orders", "dbname=orders password={} port=1"])
+def test_passwords_of_variables_are_hidden_whole_if_they_begin_alike(text: str, monkeypatch) -> None:
+    variables = {"PGPASSWORD": "my/secret", "DB_PASS": "my/secret-one", "MYSQL_PWD": "my/secret-two"}
+    for name, password in variables.items():
+        monkeypatch.setenv(name, password)
+    assert {hide_passwords(text.format(password)) for password in variables.values()} == {text.format("***")}
 
 
 def test_each_endpoint_of_a_list_keeps_its_host() -> None:
