@@ -38,11 +38,8 @@ def set_progress(value: Any) -> None:
     It becomes the checkpoint when all of these blocks have ended. It is dropped if the process dies first, or if one of
     them rolls back. As with `on_commit`, your own call of `savepoint_rollback` does not count as a rollback.
 
-    The value survives the rollback of a block that is only for reading. Such a block has only read a database other
-    than `default`, while its thread has committed writes to another one, or it is a `READ ONLY` transaction of
-    PostgreSQL. Any other block may have failed just before its writes. A block does not qualify if its transaction has
-    locked rows, has run no query, has had a database error, has `on_commit` callbacks, or is on neither PostgreSQL nor
-    SQLite.
+    The value survives the rollback of a `READ ONLY` transaction of PostgreSQL, unless that has run no query, has had a
+    database error or has `on_commit` callbacks. Any other block may have failed just before its writes.
 
     Args:
         value: Anything that can be encoded as up to 4 KiB of JSON.

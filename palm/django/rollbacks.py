@@ -5,7 +5,8 @@ callback raises. It has no signal for the end of a transaction, so a `_Watch` wr
 connection has no watch, or the watch is unsure, Django's own rule applies.
 
 A block that has only read may have failed just before its writes, such as a final `bulk_update`. Its rollback therefore
-counts as harmless only if the work went to another database, or if the transaction could not have written at all.
+counts as harmless only if the transaction was `READ ONLY`. Writes to another database prove nothing, because they may
+be just an audit log.
 """
 
 from __future__ import annotations
@@ -15,11 +16,10 @@ from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from typing import Any, Callable, Iterator
 
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import connections
 from django.db.backends.signals import connection_created
 
 _QUERY = re.compile(r"[\s(]*(SELECT|WITH)\b", re.IGNORECASE)
-_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE|CALL)\b", re.IGNORECASE)
 _CONTROL = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK|SET)\b", re.IGNORECASE)
 
 
@@ -60,28 +60,13 @@ def _watch_of(connection: Any) -> _Watch | None:
     return next((wrapper for wrapper in connection.execute_wrappers if isinstance(wrapper, _Watch)), None)
 
 
-def _announce_committed_write() -> None:
-    """Tell this thread's open transactions that its work is going to another database.
-
-    The default database is left out. Beside a block on it, a write elsewhere may be just an audit log or a cache.
-    """
-    for connection in connections.all(initialized_only=True):
-        if connection.alias != DEFAULT_DB_ALIAS and connection.in_atomic_block and (watch := _watch_of(connection)):
-            watch.has_work_elsewhere = True
-
-
 class _Watch:
     """Follows one connection's transactions. It is a wrapper of the connection's statements."""
 
     def __init__(self, connection: Any) -> None:
-        self.has_work_elsewhere = False
-        """Whether this transaction counts as reading for work that the thread has committed on another connection."""
         self._connection = connection
         self._has_read = False
-        self._has_written = False
         self._may_have_written = connection.in_atomic_block  # its earlier statements are unknown
-        self._sqlite_changes: int | None = None
-        """SQLite's count of changed rows when the transaction began."""
         self._commit = connection.commit
         self._rollback = connection.rollback
         self._savepoint_rollback = connection.savepoint_rollback
@@ -91,19 +76,13 @@ class _Watch:
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
         text = str(sql)
-        if self._connection.autocommit:  # on SQLite, this includes the BEGIN of a block
+        if self._connection.autocommit:
             self._forget_statements()
-            self._sqlite_changes = getattr(self._connection.connection, "total_changes", None)
-            result = execute(sql, *arguments)
-            if _WRITE.match(text):
-                _announce_committed_write()
-            return result
+            return execute(sql, *arguments)
         if _QUERY.match(text):
             self._has_read = True
         elif not _CONTROL.match(text):
             self._may_have_written = True
-        if _WRITE.match(text):
-            self._has_written = True
         try:
             return execute(sql, *arguments)
         except BaseException:  # re-raised
@@ -112,8 +91,6 @@ class _Watch:
 
     def commit(self) -> None:
         self._commit()
-        if self._has_written:
-            _announce_committed_write()
         self._forget_statements()
         callbacks = self._own_callbacks()
         if callbacks:
@@ -147,9 +124,7 @@ class _Watch:
                 callback.is_undone = True
 
     def _forget_statements(self) -> None:
-        self.has_work_elsewhere = False
         self._has_read = False
-        self._has_written = False
         self._may_have_written = False
 
     def _own_callbacks(self, savepoint: str | None = None) -> list[UnlessUndone]:
@@ -161,20 +136,18 @@ class _Watch:
         ]
 
     def _is_only_for_reading(self) -> bool:
-        """Whether the transaction has done nothing but read, and was not meant to receive the task's work."""
+        """Whether the transaction has done nothing but read, and was declared `READ ONLY`."""
         connection = self._connection
+        if connection.vendor != "postgresql":
+            return False
         has_deferred_work = len(self._own_callbacks()) < len(connection.run_on_commit)
         if has_deferred_work or self._may_have_written or not self._has_read or connection.connection is None:
             return False
         # A query can call a function that writes, and COPY bypasses the wrappers, so the database has the last word.
         try:
-            if connection.vendor == "sqlite":
-                return self.has_work_elsewhere and bool(connection.connection.total_changes == self._sqlite_changes)
-            if connection.vendor == "postgresql":
-                with connection.connection.cursor() as cursor:
-                    cursor.execute("SELECT txid_current_if_assigned(), current_setting('transaction_read_only')")
-                    writer_id, read_only = cursor.fetchone()
-                return writer_id is None and (self.has_work_elsewhere or read_only == "on")
+            with connection.connection.cursor() as cursor:
+                cursor.execute("SELECT txid_current_if_assigned(), current_setting('transaction_read_only')")
+                writer_id, read_only = cursor.fetchone()
         except connection.Database.Error:  # the transaction has failed, or the connection is lost
             return False
-        return False
+        return writer_id is None and read_only == "on"

@@ -45,8 +45,6 @@ class Transaction:
     has_read: bool = False
     has_work: bool = False
     has_failing_hook: bool = False
-    has_plain_write: bool = False
-    has_work_elsewhere: bool = False
 
 
 @dataclass(eq=False)
@@ -92,13 +90,6 @@ class Program:
 
     def write(self, alias: str) -> None:
         self.execute(alias, "INSERT INTO items VALUES (1)")
-        self.transaction_on(alias).has_plain_write = True
-        self.commit_if_outside_blocks(alias)
-
-    def commit_if_outside_blocks(self, alias: str) -> None:
-        if all(block.alias != alias for block in self.blocks):
-            for block in self.blocks:
-                block.transaction.has_work_elsewhere = block.alias != "default"
 
     def execute(self, alias: str, sql: str) -> None:
         self.transaction_on(alias).has_work = True
@@ -136,17 +127,13 @@ class Program:
             self.run()
             transaction.set_rollback(rolls_back, alias)
         self.blocks.pop()
-        if block.transaction.has_plain_write and not rolls_back:
-            self.commit_if_outside_blocks(alias)
         self.end(block, rolls_back)
 
     def end(self, block: Block, rolls_back: bool) -> None:
         has_only_read = block.transaction.has_read and not block.transaction.has_work
         for value in [value for value in self.values if block in value.blocks]:
             value.blocks.remove(block)
-            if rolls_back and has_only_read and block.transaction.has_work_elsewhere:
-                reach("a block that has only read rolls back")
-            elif rolls_back and has_only_read:
+            if rolls_back and has_only_read:
                 reach("a block fails before its writes")
                 self.values.remove(value)
             elif rolls_back:
@@ -190,8 +177,30 @@ def test_audit_log_in_another_database_does_not_save_the_value_of_a_failed_block
     assert message.progress is None
 
 
+@pytest.mark.parametrize("saves_at_end", [False, True])
+@pytest.mark.parametrize(("source", "other"), [ALIASES, ALIASES[::-1]])
+def test_retry_of_a_task_on_two_databases_skips_no_row(message, source: str, other: str, saves_at_end: bool) -> None:
+    """One task copies each row to the other database. The other only logs there, and saves its rows at the end.
+
+    Until they fail, the two run the same statements.
+    """
+    saved = set()
+    for failing_row in 6, None:
+        with watching_rollbacks(), suppress(ConnectionError), transaction.atomic(source):
+            connections[source].cursor().execute("SELECT number FROM items")
+            rows = range(progress.get_progress() or 0, 10)
+            for row in rows:
+                if row == failing_row:
+                    raise ConnectionError
+                connections[other].cursor().execute("INSERT INTO items VALUES (1)")
+                if not saves_at_end:
+                    saved.add(row)
+                progress.set_progress(row + 1)
+            saved.update(rows)
+    assert saved == set(range(10))
+
+
 @pytest.mark.reaches(
-    "a block that has only read rolls back",
     "a block fails before its writes",
     "a value is rolled back",
     "a hook fails after a commit",
