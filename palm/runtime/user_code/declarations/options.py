@@ -7,8 +7,9 @@ and applies them each time that it calls the function.
 from __future__ import annotations
 
 import inspect
+import logging
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from typing import Any, Callable, Collection, TypeVar, overload
 
 from palm.core.text.names import check_name
@@ -71,6 +72,8 @@ class Options:
     cold_start_ns: int = 0
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
+    lost: tuple[str, ...] = ()
+    """The options that an inner decorator has set, and an outer one has reset to their defaults."""
 
     @property
     def max_backoff_ns(self) -> int:
@@ -314,10 +317,32 @@ def function(
         )
         if options.max_backoff_ns < options.backoff_ns:
             raise BadRequest(f"function {name!r}: max_backoff is {max_backoff}, which is less than backoff={backoff}")
-        set_options(decorated, options)
+        set_options(decorated, replace(options, lost=_lost_options(options_of(decorated), options)))
         return decorated
 
     return decorate if given is None else decorate(given)
+
+
+def _lost_options(inner: Options, outer: Options) -> tuple[str, ...]:
+    """Return the options that only `inner` has. Merging them would change how existing programs run."""
+    lost = []
+    for field in fields(Options):
+        option = field.name.removeprefix("given_").removesuffix("_ns")
+        was_set = getattr(inner, field.name) != field.default or option in inner.lost
+        is_set = getattr(outer, field.name) != field.default
+        if was_set and not is_set and option != "lost":
+            lost.append(option)
+    return tuple(lost)
+
+
+def warn_of_lost_options(name: str, options: Options) -> None:
+    if options.lost:
+        logging.getLogger("palm.server").warning(
+            "function %r runs without %s, because its outer decorator replaces the options of the inner one: "
+            "put all options into one @palm.rpc(...) or @palm.function(...)",
+            name,
+            ", ".join(options.lost),
+        )
 
 
 def is_async_def(function: object) -> bool:
