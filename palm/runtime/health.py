@@ -30,6 +30,8 @@ class InstanceHealth:
         """Callbacks to run whenever the `reason` or `hang` property changes."""
         self.task_problem = ""
         """The reason why the instance cannot claim background tasks, or "". It does not affect calls."""
+        self.is_replaced_if_hung = False
+        """Whether a supervisor replaces the instance's process when a function hangs."""
         self._post = post
         self._problems: dict[str, FunctionsUnavailable] = {}
         self._hangs: dict[str, str] = {}

@@ -96,6 +96,20 @@ def test_task_starts_when_the_function_of_its_parent_has_returned(
     assert 0 <= refund.info().started_at - returns_at < 0.2
 
 
+@pytest.mark.parametrize("added_after_s", [0, 20])
+@pytest.mark.parametrize(("seconds", "when", "count"), [(60, "failed", 1), (4, "failed", 0), (60, None, 0)])
+def test_wait_for_a_hung_parent_is_reported_once(steps_sim, caplog, added_after_s, seconds, when, count) -> None:
+    steps_sim.serve(Bank, name="bank")
+    client = steps_sim.client()
+    charge = client.enqueue("bank.charge_in_time", seconds, id="charge-7")
+    steps_sim.run(added_after_s)
+    refund = client.enqueue("steps.note", 0, id="refund-7", after=charge, **({"when": when} if when else {}))
+    steps_sim.run(30)
+    warnings = [text for text in caplog.messages if "refund-7" in text]
+    assert len(warnings) == count and (refund.state == "waiting") == bool(count)
+    assert all(word in text for text in warnings for word in ("charge-7", "--workers", "process=True"))
+
+
 def test_task_starts_when_the_only_worker_of_its_cancelled_parent_has_died(steps_sim: Simulation) -> None:
     steps_sim.serve(Bank, name="bank")
     client = steps_sim.client()

@@ -44,6 +44,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.tasks import blocking, notices
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.held_claims import HeldClaims
+from palm.tasks.dispatch.hung_parents import HungParents
 from palm.tasks.dispatch.last_chance import LastChance
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
 from palm.tasks.dispatch.outcomes import Claim, Failed, fate_unknown_error
@@ -116,6 +117,7 @@ class Dispatcher:
         self._on_stopped: Callable[[], None] | None = None
         self._stop_cause = ""
         self._held = HeldClaims(self._claims)
+        self._hung_parents = HungParents()
         self._placement = Placement(self._server, self._id, self._roster)
         self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
         """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
@@ -450,6 +452,7 @@ class Dispatcher:
     def _sweep(self) -> None:
         with self._transaction() as tx:
             correct_schedules(tx.raw, tx.namespace, self._server, tx.now)
+            self._hung_parents.report(tx, self._local.hung_claims())
             if self._sweep_timer.needs_full_sweep(tx):
                 self._search_table(tx)
                 self._sweep_timer.on_full_sweep()

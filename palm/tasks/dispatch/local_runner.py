@@ -121,6 +121,13 @@ class LocalRunner:
         """The number of claims whose functions have timed out and not returned. Thread-safe."""
         return len(self._overdue)
 
+    def hung_claims(self) -> list[Claim]:
+        """Return the overdue claims, if the instance is hung and no supervisor will replace it. Thread-safe."""
+        health = self._instance.health
+        if not health.hang or health.is_replaced_if_hung:
+            return []
+        return [claim for claim in self._overdue.copy().values() if claim is not None]
+
     def claimable(self) -> Claimable:
         """Return the functions whose tasks need nothing but a call on this instance. Thread-safe."""
         instance = self._instance
