@@ -7,8 +7,8 @@ Tasks of one route and priority start in order, and calls overtake them. Tasks a
 after a later one if their key has a `limit`, or if a fault delays its worker. A replayed task can run after later tasks
 of its key. A task can start sooner than its `rate` allows after a freeze, an outage of etcd or lost commits.
 
-When a snooze ends, the task waits for those of its route and priority that are ready by then. In Django, it does not
-wait for those of another name that are paused or held back by their `rate`.
+Tasks whose snooze has ended take turns with the other ready tasks of their route and priority, one for one. In Django,
+they do not wait for those of another name that are paused or held back by their `rate`.
 
 After a timeout or a cancellation, a task keeps its key until its function has returned. A replay, a task with `when`
 and a schedule with `overlap=False` wait for that too. `palm why` and the dashboard name such functions, and any task

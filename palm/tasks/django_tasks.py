@@ -126,6 +126,13 @@ class DjangoTasks:
                 earliest = min(earliest, earliest_ready_at(tx, of_name, [*values, other]))
         return earliest
 
+    def waits_for_rate(self, tx: TaskTransaction, lane: Lane, name: str, *, before: int) -> bool:
+        """Whether the name has a `rate`, and a ready task that the claim of row number `before` has passed over."""
+        if not self._rate_of(name):
+            return False
+        sql = f"SELECT 1 {_OF_LANE} AND name = ? AND number < ? LIMIT 1"
+        return bool(tx.execute(sql, [tx.namespace, self._instance.name, lane.key, name, before]))
+
     def _held_back(self, tx: TaskTransaction, lane: Lane, names: Sequence[str]) -> set[str]:
         """Return those of the names whose tasks cannot start now, because of a pause, a rate or a missing child."""
         if not names:

@@ -53,3 +53,7 @@ def is_deleted(id: str) -> bool:
 def state_named(stored: str) -> StoredState:
     """Look up a stored state. A task in a state of a later release counts as waiting, and is never claimed."""
     return STATES.get(stored, STATES["scheduled"])
+
+
+IS_SNOOZED = "COALESCE(not_before = due_at AND started_at IS NOT NULL, FALSE)"
+"""The SQL condition that a waiting task has snoozed. No other task has a `not_before` once it has started."""

@@ -50,6 +50,12 @@ def mail(name: str) -> None:
     STARTS.append(name)
 
 
+@task
+def slow_mail(name: str) -> None:
+    STARTS.append(name)
+    time.sleep(0.2)
+
+
 @task(rate="1/min")
 def limited_mail(name: str) -> None:
     STARTS.append(name)
@@ -73,8 +79,19 @@ def test_polls_take_turns_and_let_a_mail_start(sim: Simulation, function: str) -
     enqueue(client, "mail", "M")
     start_workers(sim)
     sim.run(20)
-    assert "M" in STARTS[:7]
-    assert "".join(STARTS).replace("M", "").startswith("abcdef" * 2)
+    assert "M" in STARTS[:13]
+    assert all(STARTS.count(name) >= 2 for name in "abcdef")
+
+
+@pytest.mark.parametrize("function", ["poll", "limited_poll"])
+def test_all_polls_resume_during_a_backlog_of_another_name(sim: Simulation, function: str) -> None:
+    client = sim.client()
+    enqueue(client, function, "abcd")
+    enqueue(client, "slow_mail", "M" * 200)
+    start_workers(sim)
+    sim.run(20)
+    assert all(STARTS.count(name) >= 3 for name in "abcd")
+    assert 15 < STARTS.count("M") < 200
 
 
 @pytest.mark.parametrize("function", ["mail", "limited_mail"])

@@ -47,6 +47,8 @@ class Task:
     is_deleted: bool = False
     is_snoozed: bool = False
     """Whether it has snoozed, and has not been ready since."""
+    resumed_due_at: float | None = None
+    """The due time of its last snooze."""
     has_used_turn: bool = False
     """Whether it has been claimed since it was last unblocked."""
     visiting: str | None = None
@@ -132,6 +134,8 @@ class PlainTable:
         self.tasks: list[Task] = []
         self.paused: set[str] = set()
         self.lanes_claimed_in_batches: set[tuple] = set()
+        self.snooze_turns: Counter[tuple] = Counter()
+        """For each lane, the claims of fresh tasks less the snoozed tasks that have overtaken others."""
 
     # -- queries ------------------------------------------------------------------------------------------------------
 
@@ -307,16 +311,24 @@ class PlainTable:
                 task.state = "ready"
 
     def wake_snoozed(self, still_scheduled: set[str]) -> None:
-        """Queue each snoozed task whose lane has no task that was ready before it. Several may be queued together, so
-        follow the journal's `still_scheduled` in that.
+        """Queue each snoozed task whose lane has no task that was ready before it, or that has a turn. Several may be
+        queued together, so follow the journal's `still_scheduled` in that.
         """
         due = [task for task in self.tasks if task.is_snoozed and task.due_at <= self.now]
         woken = [task for task in due if task.id not in still_scheduled]
+        with_turn = set()
         for task in woken:
-            assert not self._has_task_ahead(task), f"{task.id} has overtaken a task that was ready before it"
+            task.resumed_due_at = task.due_at
+            if self._has_task_ahead(task):
+                reach("a snoozed task takes a turn")
+                assert self.snooze_turns[task.lane], f"{task.id} has overtaken others without a turn"
+                self.snooze_turns[task.lane] -= 1
+                with_turn.add(task.id)
         for older, newer in combinations(woken, 2):
             if (older.server, older.lane) == (newer.server, newer.lane) and older.due_at > newer.due_at:
-                assert older.lane in self.lanes_claimed_in_batches, f"{older.id} will overtake {newer.id}"
+                # Two dispatchers can each give a turn before either task is claimed.
+                start_together = older.lane in self.lanes_claimed_in_batches or older.id in with_turn
+                assert start_together, f"{older.id} will overtake {newer.id}"
         for task in woken:
             task.state, task.is_snoozed = "ready", False
         for task in due:

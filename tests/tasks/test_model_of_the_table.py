@@ -381,6 +381,7 @@ class Namespace:
         assert [claim.id for claim in claims] == [task.id for task in tasks]
         for claim, task in zip(claims, tasks, strict=True):
             check_claim(claim, task)
+            self.plain.snooze_turns[task.lane] += task.due_at != task.resumed_due_at
             self.plain.start(task, dispatcher.id, claim)
             self.held[claim] = dispatcher, task
 
@@ -893,6 +894,7 @@ def run_example(journal: NotifyingJournal, seed: int) -> None:
     "a condition waits for a function to return",
     "a replay repeats a compensated task",
     "a task snoozes",
+    "a snoozed task takes a turn",
     "a snoozed task waits behind others",
     "a later stage finds its checkpoint",
     "an input has changed",

@@ -5,12 +5,14 @@ from __future__ import annotations
 import pickle
 import time
 from datetime import timedelta
+from random import Random
 
 import pytest
 
 import palm
 from palm.errors import BadRequest
 from palm.testing import simulate
+from tests.support.examples_from_seeds import random_examples
 from tests.tasks.steps import SPANS, Span, now, started
 
 
@@ -50,6 +52,18 @@ class Poller(palm.RegisteredServer):
         time.sleep(1)
         if snooze_s >= 0:
             raise palm.Snooze(snooze_s)
+
+    def export(self, snooze_s: float) -> float:
+        """Work for a second, snooze once, and return how long the snooze lasted."""
+        if self.message.progress is None:
+            time.sleep(1)
+            self.message.set_progress(time.time())
+            raise palm.Snooze(snooze_s)
+        return time.time() - self.message.progress
+
+    @palm.function(concurrency=4)
+    def export_in_threads(self, snooze_s: float) -> float:
+        return self.export(snooze_s)
 
     def same(self, value: int) -> int:
         return value
@@ -94,11 +108,22 @@ def test_snoozed_tasks_take_turns_with_each_other_and_with_later_tasks(snooze_s,
         for id in polls:
             client.enqueue("poller.poll", snooze_s, id=id, key=limit and id, limit=limit)
         client.enqueue_many("poller.poll", [-1] * 10, ids=mails)
-        sim.run(18 / instances)
         client.enqueue_many("poller.poll", [-1] * 100)
-        sim.run(16 / instances)
-    assert sorted(started()[:20]) == mails + polls
-    assert sorted(started()[20:30]) == polls
+        sim.run(64 / instances)
+    assert set(started()[:42]) >= {*mails, *polls}
+    assert all(started().count(id) >= 2 for id in polls)
+
+
+@random_examples(8)
+def test_backlog_does_not_prolong_a_snooze(seed: int) -> None:
+    rng = Random(seed)
+    function, slots = rng.choice([("export", 1), ("export_in_threads", 4)])
+    instances = rng.randint(1, 3)
+    snooze_s = rng.choice([0, 1, 2])
+    with simulate(Poller, name="poller", seed=seed, instances=instances) as sim:
+        tasks = sim.client().enqueue_many(f"poller.{function}", [snooze_s] * 20 * slots * instances)
+        waits_s = [task.result(returns=float) for task in tasks]
+    assert snooze_s <= min(waits_s) and max(waits_s) < snooze_s + 4  # the backlog takes 20 s
 
 
 def test_snooze_outside_a_task_or_after_a_split_is_an_error_that_says_so(sim) -> None:

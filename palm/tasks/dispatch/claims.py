@@ -21,7 +21,7 @@ from palm.tasks import blocking
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.notices import CHECK
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
-from palm.tasks.states import IS_NOT_NEEDED
+from palm.tasks.states import IS_NOT_NEEDED, IS_SNOOZED
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
 
 SUSPECT_CRASHES = 2
@@ -82,14 +82,14 @@ _RETRY = f"{_DELAY}, start_by = NULL, crashes = 0"
 """The function has run without crashing, so the task can no longer expire, and is not a suspect."""
 
 _SNOOZE = f"not_before = ?, {_RETRY}, attempts = attempts - 1"
-"""`not_before` gets the due time, by which `snoozes.IS_SNOOZED` recognizes the task."""
+"""`not_before` gets the due time, by which `IS_SNOOZED` recognizes the task."""
 
 _CHANGES_AFTER_ERRORS = _FAIL_WHILE_RUNNING, _FAIL_AND_END_CLAIM, _RETRY, _SNOOZE, _DELAY
 
 _Result = tuple[bytes, str, int, int]
 """A task's packed results, and the parameters of `_IS_CURRENT`."""
 
-_TO_CLAIM = "number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL"
+_TO_CLAIM = f"number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL, {IS_SNOOZED}"
 
 _UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
 """A checkpoint without a digest holds only until an earlier stage runs again. It then gets one that matches nothing."""
@@ -226,7 +226,7 @@ class Claims:
 
     def _start(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row]) -> list[Claim]:
         """Claim tasks that are locked. `ready` has the columns `_TO_CLAIM`."""
-        is_whole = {number: bool(was_claimed_whole) for number, _, was_claimed_whole in ready}
+        flags = {number: (bool(was_whole), bool(was_snoozed)) for number, _, was_whole, was_snoozed in ready}
         # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
         rows = tx.for_tasks(
             "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
@@ -237,15 +237,15 @@ class Claims:
             "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
             "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
             "key_limit, progress, progress_stage, progress_input, holder",
-            is_whole,
+            flags,
             *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
         )
         claims = []
         for number, *columns, holder in sorted(rows):
             if holder:  # SQLite 3.34 also returns the withheld tasks
-                claims.append(Claim._make((number, self.serial, lane, *columns, tx.now, is_whole[number])))
-        if len(claims) < len(is_whole):  # a withheld task has yet to be expired or unblocked
-            tx.notify(self._server, f"{CHECK} {min(is_whole)}")
+                claims.append(Claim._make((number, self.serial, lane, *columns, tx.now, *flags[number])))
+        if len(claims) < len(flags):  # a withheld task has yet to be expired or unblocked
+            tx.notify(self._server, f"{CHECK} {min(flags)}")
         self._take_turns(tx, lane, claims)
         return claims
 
@@ -564,7 +564,7 @@ def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]])
 
 def _within_window(ready: Sequence[Row]) -> Sequence[Row]:
     """Return the first tasks, up to the one with which their payloads reach `WINDOW_BYTES`."""
-    for count, total in enumerate(accumulate(size for _, size, _ in ready), 1):
+    for count, total in enumerate(accumulate(size for _, size, *_ in ready), 1):
         if total >= WINDOW_BYTES:
             return ready[:count]
     return ready

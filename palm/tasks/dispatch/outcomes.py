@@ -43,6 +43,7 @@ class Claim(NamedTuple):
     progress_input: bytes | None
     claimed_at: float
     was_claimed_whole: bool
+    was_snoozed: bool
 
     @property
     def claim_id(self) -> ClaimId:

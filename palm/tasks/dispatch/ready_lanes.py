@@ -50,6 +50,8 @@ class ReadyLanes:
         self._by_tag: dict[str, Lane] = {}
         """The known lanes, by the short names that notices use."""
         self._claim_sizes: dict[Lane, int] = {}
+        self._fresh: dict[Lane, list[int]] = {}
+        """The row numbers of each lane's last claim of fresh tasks, less one for each turn that was used since."""
 
     # -- finding lanes ------------------------------------------------------------------------------------------------
 
@@ -99,6 +101,25 @@ class ReadyLanes:
         """Return for how many tasks the lane's last claim had room."""
         return self._claim_sizes.get(lane, 1)
 
+    def snooze_turns(self, tx: TaskTransaction, lane: Lane, name: str) -> int:
+        """Return how many snoozed tasks with this Django name may go ahead of the lane's ready tasks."""
+        fresh = self._fresh.get(lane)
+        if not fresh:
+            return 0
+        # With the turns of other names, the snoozed tasks would use up their name's whole rate.
+        if self._django is not None and self._django.waits_for_rate(tx, lane, name, before=fresh[-1]):
+            return 0
+        return len(fresh)
+
+    def use_snooze_turns(self, lane: Lane, count: int) -> None:
+        self._fresh[lane] = self._fresh.get(lane, [])[count:]
+
+    def _give_snooze_turns(self, lane: Lane, claims: list[Claim]) -> None:
+        # Unused turns do not add up, or a long run of fresh tasks would be followed by as long a wait for them.
+        fresh = [claim.number for claim in claims if not claim.was_snoozed]
+        if fresh:
+            self._fresh[lane] = fresh
+
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
     def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
@@ -114,6 +135,7 @@ class ReadyLanes:
             claims, has_more = self._claims.claim(tx, lane, first, count, is_no_fresh_retry, tx.now - LEAVE_RETRIES_S)
         else:
             claims, has_more = self._claims.claim(tx, lane, first, count)
+        self._give_snooze_turns(lane, claims)
         if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
         if not has_more:
@@ -124,6 +146,7 @@ class ReadyLanes:
         self, django: DjangoTasks, tx: TaskTransaction, lane: Lane, count: int, is_in_order: bool
     ) -> list[Claim]:
         claims, next_first, more_at = django.claim(tx, lane, self._first[lane], count)
+        self._give_snooze_turns(lane, claims)
         if is_in_order:
             self._first[lane] = next_first
         if more_at > tx.now:
@@ -142,6 +165,7 @@ class ReadyLanes:
     def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> list[Claim]:
         """Claim only tasks without a key. The lane stays pending for the others."""
         claims, _ = self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")
+        self._give_snooze_turns(lane, claims)
         return claims
 
     def move(self, tx: TaskTransaction, lane: Lane, server: str) -> None:

@@ -1,21 +1,20 @@
-"""`Snoozes`, which queues each snoozed task behind the tasks that became ready while it slept.
+"""`Snoozes`, which lets snoozed tasks take turns with *fresh* ones, those that are not resuming from a snooze.
 
 A lane is claimed by row number, and a task keeps its row. If a snoozed task became ready as soon as it was due, it
 would be first in its lane again, and enough such tasks would starve all later ones. It therefore stays `scheduled`
-until its lane has no task left that was ready before it. Claims need not know about any of this, and earlier releases
-simply make the task ready when it is due.
+until its lane has no task left that was ready before it, or until it gets a *turn*. Each fresh task that is claimed
+gives one turn, so a backlog cannot starve the snoozed tasks either. Earlier releases also make such a task ready.
 """
 
 from __future__ import annotations
 
 from math import inf
+from operator import itemgetter
 
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.records import Lane
+from palm.tasks.states import IS_SNOOZED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
-
-IS_SNOOZED = "COALESCE(not_before = due_at AND started_at IS NOT NULL, FALSE)"
-"""The SQL condition that a `scheduled` task has snoozed. No other task has a `not_before` once it has started."""
 
 BATCH_TASKS = 100
 """How many snoozed tasks of a lane one transaction looks at, unless a claim can take more."""
@@ -54,25 +53,27 @@ class Snoozes:
         return latest
 
     def queue_in_turn(self, tx: TaskTransaction) -> None:
-        """Make those of the tasks ready that no longer have an earlier task ahead of them."""
-        for (lane, name), first_due_at in list(self._first_due_at.items()):
+        """Make those of the tasks ready that have no earlier task ahead of them, or that get a turn."""
+        for (lane, name), first_due_at in sorted(self._first_due_at.items(), key=itemgetter(1)):
             until = min(tx.now, self._lanes.oldest_wait(tx, lane, name))
             if first_due_at <= until:
-                self._queue(tx, lane, name, until)
+                self._queue(tx, lane, name, until, max(self._lanes.claim_size(lane), BATCH_TASKS))
+            elif turns := self._lanes.snooze_turns(tx, lane, name):
+                self._queue(tx, lane, name, tx.now, turns)
 
-    def _queue(self, tx: TaskTransaction, lane: Lane, name: str, until: float) -> None:
+    def _queue(self, tx: TaskTransaction, lane: Lane, name: str, until: float, limit: int) -> None:
         start = [tx.namespace, self._server, self._first_due_at.pop((lane, name))]
         line = [lane.key, lane.stage, name]
-        claim_size = min(self._lanes.claim_size(lane), MAX_SWEEP_TASKS)
         rows = tx.execute(
             f"SELECT due_at, number {_DUE_IN_LANE} ORDER BY due_at LIMIT ?",
-            [*start, until, *line, max(claim_size, BATCH_TASKS)],
+            [*start, until, *line, min(limit, MAX_SWEEP_TASKS)],
         )
-        numbers = _in_claim_order([number for _, number in sorted(rows)], claim_size)
+        numbers = _in_claim_order([number for _, number in sorted(rows)], self._lanes.claim_size(lane))
         # Another dispatcher may have queued one meanwhile, and it may even have snoozed again.
         sql = "SELECT number FROM palm_tasks WHERE state || '' = 'scheduled' AND due_at <= ? AND number {numbers}"
         locked = first_column(tx.for_tasks(f"{sql} {tx.skip_changing}", numbers, until))
         tx.update_waiting("state = 'ready'", locked)
+        self._lanes.use_snooze_turns(lane, len(locked))
         left = tx.execute(f"SELECT due_at {_DUE_IN_LANE} ORDER BY due_at LIMIT 1", [*start, tx.now, *line])
         if left:
             self._first_due_at[lane, name] = left[0][0]

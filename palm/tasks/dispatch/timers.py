@@ -8,9 +8,9 @@ from __future__ import annotations
 from math import inf, nextafter
 
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
-from palm.tasks.dispatch.snoozes import IS_SNOOZED, Snoozes
+from palm.tasks.dispatch.snoozes import Snoozes
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
-from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED
+from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED, IS_SNOOZED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 
 MAX_DELETED_TASKS = 500
