@@ -13,8 +13,8 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "24c9d519"
-"""Release 0.7.0."""
+COMMIT = "2e9dc402"
+"""Release 0.8.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

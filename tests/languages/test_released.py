@@ -19,7 +19,14 @@ from tests.languages.test_typed import simulated_client
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
-RELEASES = {"0.2.0": "111f6cd", "0.4.0": "b3be1ae2", "0.5.0": "c0e285a0", "0.6.0": "22b156fa", "0.7.0": "24c9d519"}
+RELEASES = {
+    "0.2.0": "111f6cd",
+    "0.4.0": "b3be1ae2",
+    "0.5.0": "c0e285a0",
+    "0.6.0": "22b156fa",
+    "0.7.0": "24c9d519",
+    "0.8.0": "2e9dc402",
+}
 OLDEST = pytest.mark.parametrize("released", ["0.2.0"], indirect=True, scope="module")
 NEWEST = pytest.mark.parametrize("released", ["0.4.0"], indirect=True, scope="module")
 """The last release with its own JSON code, and without `rate`, `max_backoff` and `Retry`."""
@@ -114,7 +121,7 @@ def test_released_instance_refuses_the_options_that_it_would_ignore(
         assert running.wait() != 0 and "newer than release 0.4.0" in running.output
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_public_records_keep_their_components(release: str) -> None:
     """A record pattern lists all components, so it does not compile once another has been added."""
     print_files = [require("git"), "-C", JAVA / "src/main", "grep", "-h", ""]

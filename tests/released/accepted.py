@@ -1,4 +1,4 @@
-"""The accepted differences between the working tree and releases 0.4.0 to 0.7.0. Any other difference fails a test.
+"""The accepted differences between the working tree and releases 0.4.0 to 0.8.0. Any other difference fails a test.
 
 Each entry names the wrong result that it corrects. If the releases disagree, PALM keeps the behaviour that loses
 no work silently. A test that a release passed may be rewritten only if an entry lists it.
@@ -161,8 +161,23 @@ OUTAGE_IS_NO_SILENCE = Difference(
     "a stalled source, or an earlier stage that holds events, delays the watermark",
     "0.7.0 took either for silence, closed windows too soon, and made the missing events late.",
 )
+SNOOZES_TAKE_TURNS = Difference(
+    "snoozed and fresh tasks take turns",
+    "0.8.0 made a snooze of a second last as long as the whole backlog, so that tasks missed their own deadlines.",
+    (
+        "tests/tasks/test_snooze.py::test_snoozed_tasks_take_turns_with_each_other_and_with_later_tasks",
+        "tests/django/test_django.py::test_snoozing_is_fair_beside_pauses_and_rates",
+    ),
+)
+ROLLBACK_DROPS_CHECKPOINT = Difference(
+    "a rollback drops a Django task's checkpoint unless its transaction is READ ONLY",
+    "0.8.0 took a log in another database for the task's work, so a retry skipped rows that had not been saved.",
+    ("tests/django/test_django.py::test_model_of_checkpoints",),
+)
 
 ACCEPTED = (
+    SNOOZES_TAKE_TURNS,
+    ROLLBACK_DROPS_CHECKPOINT,
     FAILED_TIMER_HOLDS_EVENTS,
     ONLY_TIMES_WITHIN_ARE_PREDICTED,
     OUTAGE_IS_NO_SILENCE,
