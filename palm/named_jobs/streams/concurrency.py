@@ -28,8 +28,11 @@ class Concurrency:
         self._stops = dict(zip(starts, [*starts[1:], len(job.route)], strict=True))
         self._descriptions = descriptions
 
-    def of_slowest_stage(self, changes: Changes) -> int:
-        """Return the concurrency of the stage that took longest, or 0 if it was quick or has a rate limit."""
+    def of_slowest_stage(self, changes: Changes) -> int | None:
+        """Return the concurrency of the stage that took longest, or 0 if it was quick or has a rate limit.
+
+        Returns None if one of its functions declares no limit. It may still have one, such as a connection pool.
+        """
         seconds = changes.seconds_by_stage
         index = max(seconds, key=seconds.__getitem__, default=None)
         if index is None or seconds[index] < SLOW_STAGE_S:
@@ -39,6 +42,8 @@ class Concurrency:
             return 0
         instances = self._known_instances()
         counts = [_concurrency_of(stage, instances) for stage in self._job.route[index : self._stops[index]]]
+        if not all(counts):
+            return None
         if description is not None:
             return min(counts[0], partitions.MAX_PARTITIONS)
         # Any function of the series may be the slow one. Too high a guess is harmless only if events can be postponed.
@@ -56,6 +61,5 @@ def _may_have_rate(description: Description) -> bool:
 
 
 def _concurrency_of(stage: Stage, instances: list[Instance]) -> int:
-    """A function without a limit counts as having that of a stateful stage."""
     own = [instance for instance in instances if instance.server == stage.server and instance.has_flow_control]
-    return sum(instance.slots_for(stage.function) or partitions.MAX_PARTITIONS for instance in own)
+    return sum(instance.slots_for(stage.function) for instance in own)

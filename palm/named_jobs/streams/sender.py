@@ -71,26 +71,42 @@ class BatchSize:
     @property
     def patience_s(self) -> float:
         """How long a stage may take for a batch, which is twice the target."""
-        return 2 * max(TARGET_BATCH_S, 2 * self._fastest_s)
+        return 2 * self._target_s
 
-    def record(self, count: int, seconds: float, size_bytes: int, concurrency: int = 0) -> None:
-        """Size the next batch by this one. It falls below `concurrency` only to save memory."""
+    @property
+    def _target_s(self) -> float:
+        return max(TARGET_BATCH_S, 2 * self._fastest_s)
+
+    def record(self, count: int, seconds: float, size_bytes: int, concurrency: int | None = 0) -> None:
+        """Size the next batch by this one. It falls below `concurrency` only to save memory.
+
+        If the concurrency is None, which means unknown, only the durations can show how large a batch should be.
+        """
+        if concurrency is None and count <= MIN_BATCH:
+            if seconds > self._target_s:
+                self.limit = MIN_BATCH
+            # Forget earlier speeds. Compared with them, no batch could grow again once a service has slowed down.
+            self._fastest_s = seconds
         # With a slow function, even the smallest batch exceeds `TARGET_BATCH_S`. Let the batch grow as long as its
         # duration stays near the fastest seen, which means that there were idle workers.
         self._fastest_s = min(self._fastest_s, seconds)
-        target_s = max(TARGET_BATCH_S, 2 * self._fastest_s)
         memory_headroom = MAX_BATCH_BYTES / max(size_bytes, 1)
-        headroom = min(target_s / max(seconds, 1e-6), memory_headroom)
+        headroom = min(self._target_s / max(seconds, 1e-6), memory_headroom)
         wanted = int(count * min(headroom, MAX_BATCH_GROWTH))
         if headroom >= 1:
             wanted = max(wanted, self.limit)
-        lowest = min(concurrency, int(count * memory_headroom))
+        lowest = min(concurrency or 0, int(count * memory_headroom))
         self.limit = min(MAX_BATCH, max(MIN_BATCH, lowest, wanted))
 
-    def record_postponed(self, count: int, concurrency: int) -> None:
-        """Size the next batch after `count` events of this one were postponed."""
-        # New events would wait behind those in flight, and then run in a group too small to keep the function busy.
-        self.limit = min(count, concurrency) if concurrency > MIN_BATCH else MIN_BATCH
+    def record_postponed(self, count: int, stage_s: float, concurrency: int | None) -> None:
+        """Size the next batch after `count` events of this one were postponed by a stage that took `stage_s`."""
+        if concurrency is None and self.limit == MIN_BATCH:
+            # A stage stops as soon as it can, so the calls that were running have taken at least the excess time.
+            self._fastest_s = max(self._fastest_s, stage_s - self.patience_s)
+        self.limit = MIN_BATCH
+        if concurrency is not None and concurrency > MIN_BATCH:
+            # New events would wait behind those in flight, and then run in a group too small to keep the function busy.
+            self.limit = min(count, concurrency)
 
 
 class StreamSender:
@@ -246,7 +262,7 @@ class StreamSender:
             unfinished = batch.select(where([sequence in postponed for sequence in sequences]))
             unfinished.errors = [None] * len(unfinished)
             self._waiting = unfinished + self._waiting
-            size.record_postponed(len(unfinished), concurrency)
+            size.record_postponed(len(unfinished), max(changes.seconds_by_stage.values()), concurrency)
         else:
             size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes, concurrency)
 
@@ -275,7 +291,7 @@ class StreamSender:
         concurrency = self._concurrency.of_slowest_stage(changes)
         if postponed_count:
             stage.has_closed_windows = True
-            size.record_postponed(postponed_count, concurrency)
+            size.record_postponed(postponed_count, max(changes.seconds_by_stage.values()), concurrency)
         else:
             size.record(len(rows), time.monotonic() - started_at, changes.size_bytes, concurrency)
 

@@ -1,4 +1,4 @@
-"""A stream keeps a function's concurrency busy when the service that it calls turns slow."""
+"""A stream keeps a function's concurrency busy when the service that it calls turns slow, and does not flood it."""
 
 import asyncio
 import time
@@ -34,6 +34,18 @@ class Service:
         return max(end for _, end in self.slow_calls) - min(start for start, _ in self.slow_calls)
 
 
+class PooledService:
+    """Has five connections, and gives up after waiting five seconds for one."""
+
+    def __init__(self) -> None:
+        self._pool = asyncio.Semaphore(5)
+
+    async def call(self) -> None:
+        await asyncio.wait_for(self._pool.acquire(), 5)
+        await asyncio.sleep(0.2)
+        self._pool.release()
+
+
 class Quick(KeyedServer):
     def key(self, event: int) -> int:
         return event
@@ -42,7 +54,7 @@ class Quick(KeyedServer):
         return None, event
 
 
-def server_of(kind: str, service: Service, **options) -> type:
+def server_of(kind: str, service: Service | PooledService, **options) -> type:
     class Stateless(RegisteredServer):
         @palm.function(**options)
         async def update(self, event: int) -> int:
@@ -75,6 +87,7 @@ def server_of(kind: str, service: Service, **options) -> type:
         ("keyed", 1.2, 1, 1, {"concurrency": 100}),
         ("keyed", 0.95, 1, 2, {"concurrency": 50, "timeout": 60}),
         ("keyed", 3, 3, 1, {}),
+        ("keyed", 0.95, 1, 1, {}),
         ("timed", 3, 1, 1, {"concurrency": 100}),
         ("stateless", 1.2, 1, 1, {"concurrency": 100}),
         ("stateless", 3, 3, 1, {}),
@@ -88,6 +101,23 @@ def test_slow_calls_run_as_many_at_once_as_the_function_allows(kind, slow_s, spr
         run = sim.client().run("job", range(FAST_EVENTS + 400), ["quick.update", "slow.update"])
         assert run.ledger.delivered == len(service.slow_calls) + FAST_EVENTS == FAST_EVENTS + 400
     assert service.slow_span_s < 9 * slow_s * spread
+
+
+def test_batches_grow_again_although_repeated_keys_make_the_smallest_run_out_of_time() -> None:
+    service = Service(3, 1)
+    with simulate(server_of("keyed", service), name="slow") as sim:
+        sim.client().run("job", [number // 2 for number in range(FAST_EVENTS + 600)], "slow.update")
+    assert service.slow_span_s < 25 * 3, "batches of 16 need over 50 rounds"
+
+
+@pytest.mark.parametrize("kind", ["keyed", "timed", "stateless"])
+def test_function_that_declares_no_concurrency_is_not_flooded(kind) -> None:
+    """The concurrency that its neighbour declares says nothing about it."""
+    with simulate(server_of(kind, PooledService()), name="pooled") as sim:
+        sim.serve(Quick, name="quick")
+        sim.serve(server_of("stateless", Service(FAST_S, 1), concurrency=200), name="wide")
+        run = sim.client().run("job", range(320), ["quick.update", "wide.update", "pooled.update"])
+        assert run.ledger.delivered == 320 and not list(run.stream.failed_events())
 
 
 def test_function_with_a_rate_limit_keeps_committing() -> None:
