@@ -50,7 +50,9 @@ class Window:
     end included, or no earlier than the `now` of the earlier timed stage.
 
     An earlier stage may hold events forever, so the wait ends after 15 minutes plus the sizes of the windows and this
-    one's `late`. It does not end while an earlier window has `idle`, or is known to belong in an open window.
+    one's `late`. It does not end while an earlier window has `idle`, or is known to belong in an open window. A
+    `TimedServer` without `time` holds a later stage only for timers that are due within 15 minutes plus that stage's
+    window and `late`.
 
     Attributes:
         size: The length of a window, in seconds of event time.

@@ -31,8 +31,8 @@ class EarlierStage(Protocol):
     window_us: int
     """The size of its windows, or 0 if it has none."""
 
-    def holds_events(self) -> bool:
-        """Return whether it will give more results without receiving more events."""
+    def holds_events(self, wait_s: float) -> bool:
+        """Return whether it holds results that may come within `wait_s`."""
 
     def silent_s(self) -> float:
         """Return how long the job has waited for its source since this stage's last event."""
@@ -81,12 +81,13 @@ class EarlierStages:
             span_us: The size of the stage's windows plus its `late`.
             open_until_us: The end of its newest open window, or None if it has no windows.
         """
-        holding = [stage for stage in self._stages if stage.holds_events()]
+        longest_wait_s = MAX_STALL_S + span_us / US_PER_S
+        holding = [stage for stage in self._stages if stage.holds_events(longest_wait_s)]
         if not holding:
             return inf
         # A stage may hold events forever, or never have a result for them, so a wait on mere suspicion has to end.
         # A stream that keeps up with the clock has passed all the windows by then.
-        patience_s = MAX_STALL_S + (span_us + sum(stage.window_us for stage in holding)) / US_PER_S
+        patience_s = longest_wait_s + sum(stage.window_us for stage in holding) / US_PER_S
         if idle_for_s >= patience_s and not self._is_result_coming(holding, open_until_us):
             return inf
         self._warn_if_stuck(holding, idle_for_s)

@@ -270,17 +270,24 @@ class WatermarkedStage(ABC):
         if source_name in self._warned_sources:
             return
         watermarks = self._watermarks
-        if self.idle_s is None and watermarks.quiet_s(holder, time.monotonic()) >= PARTITION_IDLE_S:
-            limit = f"{MAX_STALL_S:g} s, or {MAX_STALL_BESIDE_LIVE_S:g} s if another source is live"
-        elif self.idle_s and holder not in watermarks.by_partition and watermarks.is_overdue(holder, caught_up):
-            limit = f"{self.idle_s:g} s"  # it may never give an event, and until then the stage gives no result
+        quiet_s = watermarks.quiet_s(holder, time.monotonic())
+        is_long_wait = quiet_s >= MAX_STALL_BESIDE_LIVE_S or watermarks.is_overdue(holder, caught_up)
+        stage = self._job.route[self.index]
+        if self.idle_s is None and quiet_s >= PARTITION_IDLE_S:
+            advice = (
+                f"is waiting for its next record, and holds {stage} back for up to {MAX_STALL_S:g} s, or "
+                f"{MAX_STALL_BESIDE_LIVE_S:g} s if another source is live: to choose how long it may be quiet, set "
+                f"`idle` in the stage's {self.settings}"
+            )
+        elif self.idle_s and holder not in watermarks.by_partition and is_long_wait:
+            advice = (
+                f"has given no event yet, and holds {stage} back for up to {self.idle_s:g} s: a lower `idle` in the "
+                f"stage's {self.settings} ends the wait sooner"
+            )
         else:
             return
         self._warned_sources.add(source_name)
-        self._job.advise(
-            f"the source {source_name} is waiting for its next record, and holds {self._job.route[self.index]} back "
-            f"for up to {limit}: to choose how long it may be quiet, set `idle` in the stage's {self.settings}"
-        )
+        self._job.advise(f"the source {source_name} {advice}")
 
     def _explain(self, holder: Any) -> None:
         """Store what holds the watermark back, for `palm why`."""
@@ -314,8 +321,8 @@ class WatermarkedStage(ABC):
             self._job.outcome_queue.record(Progress(write=changes.write))
 
     @abstractmethod
-    def holds_events(self) -> bool:
-        """Return whether the stage will give more results without receiving more events."""
+    def holds_events(self, wait_s: float) -> bool:
+        """Return whether the stage holds results that may come within `wait_s`. Event time can jump at any moment."""
 
     @abstractmethod
     def next_origin_us(self) -> int:
@@ -522,7 +529,7 @@ class WindowedStage(WatermarkedStage):
         if not (self._job.has_backlog() or self.awaits_unread_records):
             self.close_all(is_finished=False)
 
-    def holds_events(self) -> bool:
+    def holds_events(self, wait_s: float) -> bool:
         return self.has_open_windows
 
     def next_origin_us(self) -> int:

@@ -96,15 +96,15 @@ class TimedStage(WatermarkedStage):
         self._pages.is_behind = True
         self._job.outcome_queue.record(Progress(write=self._build_watermark_write()))
 
-    def holds_events(self) -> bool:
-        # Without `on_due`, timers only delete states.
-        return self._has_on_due and bool(self._agenda.first_entries(1, END_OF_TIME))
-
     def next_origin_us(self) -> int:
         return self._watermarks.combined
 
     def newest_origin_us(self) -> int:
         return self._summary.newest_us
+
+    def _has_results_due(self, until_us: int) -> bool:
+        # Without `on_due`, timers only delete states.
+        return self._has_on_due and bool(self._agenda.first_entries(1, until_us))
 
     def _run_page(self, new: list[Entry], limit: float, changes: Changes, batch: Events | None = None) -> Events:
         """Add the `new` entries to the agenda, run a page of released entries, and return their results."""
@@ -234,10 +234,10 @@ class EventTimeStage(TimedStage):
         if watermark_us > self._watermarks.combined:
             self._drift_to(watermark_us)
 
-    def holds_events(self) -> bool:
+    def holds_events(self, wait_s: float) -> bool:
         newest_us = self._summary.newest_us
         is_newest_waiting = newest_us != NO_WATERMARK and newest_us >= self._watermarks.combined
-        return is_newest_waiting or super().holds_events()
+        return is_newest_waiting or self._has_results_due(END_OF_TIME)
 
     def _on_reset(self, reset_to: int) -> None:
         super()._on_reset(reset_to)
@@ -326,6 +326,10 @@ class ClockStage(TimedStage):
         has_older_inputs = has_backlog or self._job.input_queue.backlog or self._job.open_messages.chunks
         if not (self.uses_stored_times and has_older_inputs):
             self._drift_to(now_us)
+
+    def holds_events(self, wait_s: float) -> bool:
+        # No event can make the clock jump, so a later timer would fire only after the wait has been given up.
+        return self._has_results_due(min(END_OF_TIME, round((time.time() + wait_s) * US_PER_S)))
 
     def _load_chunks(self, first: int, last: int, tx: Transaction) -> list[_StoredChunk]:
         query = "SELECT start, read_at FROM palm_inputs WHERE job = ? AND start <= ?"

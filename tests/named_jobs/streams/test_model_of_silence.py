@@ -197,3 +197,72 @@ def test_idle_stage_makes_no_result_of_an_earlier_stage_late(kind: str, seed: in
         run = sim.client().run("job", events(), ["earlier.add", "stamp.value", "later.add"], into=results)
         assert [event.payload for event in run.stream.failed_events()] == []
     assert results.seconds.keys() == set(map(str, range(14)))
+
+
+class Gathering(palm.TimedServer):
+    """Follows the clock. It passes the first event on, and reports the others together, `delay_s` after the first."""
+
+    delay_s: float
+
+    def key(self, event: dict) -> int:
+        return 0
+
+    def add(self, report: dict | None, event: dict) -> tuple[dict, dict | None]:
+        if report is None:
+            return event | {"name": "", "began": self.now}, event
+        return joined(report, event), None
+
+    def due(self, report: dict) -> float:
+        return report["began"] + self.delay_s
+
+    def on_due(self, report: dict) -> tuple[None, dict | None]:
+        return None, report if report["name"] else None
+
+
+def seconds_of_results(earlier: type, window: Window, event_count: int) -> dict[str, float]:
+    """Send an event each second through two stages, and end the source after 15 seconds."""
+    clock = Clock()
+    results = Results(clock)
+    source = PollingSource(Log("event", list(range(event_count)), clock.elapsed_s, end_s=15))
+    with Simulation() as sim:
+        sim.serve(earlier, name="earlier")
+        sim.serve(windowed_server(window), name="later")
+        assert sim.client().run("job", source, ["earlier.add", "later.add"], into=results).stream.late == 0
+    return results.seconds
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "window", "closed_s"),
+    [(10, Window(60, idle=2), 12), (990, Window(60, late=40, idle=2), 15), (3600, Window(3600, idle=2), 15)],
+)
+def test_idle_window_waits_for_a_timer_of_the_clock_that_is_due_within_the_longest_wait(delay_s, window, closed_s):
+    seconds = seconds_of_results(type("Earlier", (Gathering,), {"delay_s": delay_s}), window, event_count=3)
+    assert list(map(int, seconds.values())) == [closed_s] * 3
+
+
+@pytest.mark.parametrize("delay_s", [1010, 3600])
+def test_idle_window_does_not_wait_for_a_later_timer_of_the_clock(delay_s):
+    earlier = type("Earlier", (Gathering,), {"delay_s": delay_s})
+    assert int(seconds_of_results(earlier, Window(60, late=40, idle=2), event_count=1)["event0"]) == 2
+
+
+def test_idle_window_waits_for_a_distant_timer_in_event_time():
+    """The next event, or the end of the source, may make it due at once."""
+    earlier = type("Earlier", (Gathering,), {"delay_s": 3600, "idle": 2, "time": Sorted.time})
+    assert len(seconds_of_results(earlier, Window(60, idle=2), event_count=3)) == 3
+
+
+@pytest.mark.parametrize(("live_for_s", "first_event_s"), [(70, 65), (5, 65), (70, 55)])
+def test_long_idle_waits_for_a_generators_first_event_and_warns_after_a_minute(caplog, live_for_s, first_event_s):
+    clock = Clock()
+    results = Results(clock)
+    live = Log("live", list(range(0, live_for_s, 4)), clock.elapsed_s, end_s=70)
+    slow = Log("slow", [0], clock.elapsed_s, end_s=70, outage=range(first_event_s))
+    with Simulation() as sim:
+        sim.serve(Plain)
+        sim.serve(windowed_server(Window(2, idle=3600)), name="stage")
+        source = Merge(live=PollingSource(live), slow=generator_of(slow))
+        sim.client().run("job", source, ["plain.unwrap", "stage.add"], into=results)
+    assert "slow0" in results.seconds
+    warnings = [text for text in caplog.messages if "the source slow" in text and "a lower `idle`" in text]
+    assert len(warnings) == (first_event_s > 60)
