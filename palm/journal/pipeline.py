@@ -28,6 +28,7 @@ MAX_PREPARED = 300
 MAX_UNSENT_BYTES = 1 << 18
 """How much libpq gets before it must have sent it. It moves all unsent data for each statement that is added."""
 
+_NOT_RUN = (ExecStatus.FATAL_ERROR, ExecStatus.PIPELINE_ABORTED)
 _OUTDATES_PLANS = re.compile(r"\b(ALTER|DROP|ROLLBACK)\b")
 
 _Key = tuple[str, Sequence[int] | None]
@@ -50,10 +51,11 @@ class Pipeline:
 
     Attributes:
         row_count: How many rows the last statement has changed.
+        succeeded: How many statements of the last `run` have succeeded.
     """
 
     def __init__(self, raw: psycopg.Connection[Any], *, may_prepare: bool) -> None:
-        self.row_count = 0
+        self.row_count = self.succeeded = 0
         self._raw = raw
         self._encoding = raw.info.encoding
         self._may_prepare = may_prepare
@@ -67,11 +69,13 @@ class Pipeline:
 
     def run(self, statements: Sequence[Statement]) -> list[list[Row]]:
         """Return the rows of each statement. If one fails, those before it have run, and psycopg's error is raised."""
+        self.succeeded = 0
         if not self._is_supported:  # libpq before 14
             return [self._run_alone(*statement) for statement in statements]
         transformer = Transformer(self._raw)
         commands = self._deallocations()
         skipped = len(commands)
+        self.succeeded -= skipped  # `_exchange` counts these too
         try:
             for sql, parameters in statements:
                 commands.append(self._encode(transformer, sql, parameters))
@@ -136,13 +140,14 @@ class Pipeline:
             if isinstance(error, psycopg.Error):
                 self._raise_first_error(results)  # the server may have said why it closed the connection
             raise
-        self._raise_first_error(results)
         remaining = iter(results)
         executed = []
         for command in commands:
             if command.is_new:
                 next(remaining)
             executed.append(next(remaining))
+        self.succeeded += sum(result.status not in _NOT_RUN for result in executed)
+        self._raise_first_error(results)
         return executed
 
     def _raise_first_error(self, results: Sequence[PGresult]) -> None:
@@ -198,6 +203,7 @@ class Pipeline:
             else:
                 cursor.execute(sql)
             self.row_count = cursor.rowcount
+            self.succeeded += 1
             return cursor.fetchall() if cursor.description else []
 
 

@@ -12,7 +12,7 @@ from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
 from palm.journal import forks, named_pipes, sqlite_checkpoints, sqlite_returning
-from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement
+from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, execute_each
 
 LOCK_TIMEOUT_S = 10.0
 """How long a transaction waits for another writer. A writer normally holds the database lock for only milliseconds, but
@@ -146,7 +146,7 @@ class SqliteConnection:
             raise self._journal_error(error) from error
 
     def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
-        return [self.execute(*statement) for statement in statements]
+        return execute_each(self.execute, statements)
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:

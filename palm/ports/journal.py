@@ -73,6 +73,18 @@ def confirming(confirm: Callable[[], None], read_only: bool) -> Iterator[None]:
         confirm()
 
 
+def execute_each(execute: Callable[..., list[Row]], statements: Sequence[Statement]) -> list[list[Row]]:
+    """For adapters without a network: implement `Transaction.execute_batch`."""
+    results = []
+    try:
+        for sql, parameters in statements:
+            results.append(execute(sql, parameters))
+    except JournalError as error:
+        error.statement_index = len(results)
+        raise
+    return results
+
+
 class Transaction(Protocol):
     """An open transaction on the journal database. Only the thread that opened the transaction may use it.
 
@@ -88,6 +100,7 @@ class Transaction(Protocol):
         """Run statements in order and in one round trip, and return the rows of each.
 
         Each sees the effects of the earlier ones. If one fails, its error is raised, and the later ones do not run.
+        A JournalError has that statement's position as `statement_index`.
         """
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:

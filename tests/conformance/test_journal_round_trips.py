@@ -93,3 +93,18 @@ def test_prepared_statements_are_bounded_and_follow_a_change_of_the_schema(postg
             assert tx.execute("SELECT COUNT(*) FROM pg_prepared_statements") == [(1,)]
             tx.execute("ALTER TABLE notes ADD COLUMN size BIGINT")
             assert tx.execute("SELECT * FROM notes WHERE id = ?", [1]) == [(1, b"", None)]
+
+
+@pytest.mark.parametrize("has_pipelines", [True, False])
+def test_a_batch_reports_which_statement_has_failed(postgres_url: str, has_pipelines: bool, monkeypatch) -> None:
+    monkeypatch.setattr(psycopg.Pipeline, "is_supported", lambda: has_pipelines)
+    with closing(open_journal(postgres_url)) as real:
+        for journal in real, SimJournal(Kernel(0)):
+            create_notes(journal)
+            for index in range(20):
+                ids = list(range(1, 21))
+                ids[index] = "\ud800" if index % 3 == 2 else 0  # a value that cannot be encoded, or a duplicate
+                with pytest.raises(JournalError) as caught, journal.transaction() as tx:
+                    tx.defer(INSERT, [0, b""])
+                    tx.execute_batch([(INSERT, [id, b""]) for id in ids])
+                assert caught.value.statement_index == index
