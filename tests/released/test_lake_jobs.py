@@ -1,0 +1,122 @@
+"""Incremental, replacing, partitioned and wide table jobs continue exactly if an earlier release began them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import duckdb
+import pyarrow.parquet
+import pytest
+
+from palm import Client
+from tests.released import lake_job
+from tests.released.test_together import RELEASES, released
+from tests.support.cluster import Cluster, Running, cluster, wait_until
+
+__all__ = ["released"]  # a fixture
+
+pytestmark = [
+    pytest.mark.parametrize("release", RELEASES[7:]),
+    pytest.mark.parametrize("direct", [True, pytest.param(False, marks=pytest.mark.long)], ids=["direct", "ordinary"]),
+]
+
+ROWS = 12_000
+WAIT_S = 120
+
+
+class Job:
+    """The files and processes of a job. A process is `old` for the release, or `new` for the working tree."""
+
+    def __init__(self, deployment: Cluster, client: Client, folder: Path, released: str, direct: bool) -> None:
+        self.folder = folder
+        self.options = {"name": "job", "function": "row", "source": {}, "out": "out", "sink": {}, "direct": direct}
+        self._named_jobs = client.named_jobs
+        self._deployment = deployment
+        (folder / "in").mkdir()
+        (folder / "old").mkdir()
+        (folder / "old/palm").symlink_to(Path(released).with_name("palm"))  # a script imports the package beside it
+        self._client_scripts = {"old": shutil.copy(lake_job.__file__, folder / "old"), "new": lake_job.__file__}
+        self.old_worker = self._serve(released)
+
+    def add_file(self, ids: range, text_columns: int = 0) -> None:
+        columns = {f"text{number}": [f"{id:400}" for id in ids] for number in range(text_columns)}
+        pyarrow.parquet.write_table(pyarrow.table({"id": ids} | columns), self.folder / f"in/{ids[0]:05}.parquet")
+
+    def finish(self, age: str, **options: object) -> None:
+        client = self._start(age, **options)
+        assert client.wait(WAIT_S) == 0, client.output
+
+    def upgrade_halfway(self, delivered_before: int = 0) -> None:
+        """Let the release commit a part of the job, finish it with the working tree, and check each row."""
+        (self.folder / "slow").touch()
+        client = self._start("old")
+        wait_until((self.folder / "reached").exists, WAIT_S, lambda: client.output)
+        self.old_worker.interrupt()
+        wait_until(lambda: self._delivered() > delivered_before, WAIT_S, lambda: client.output)
+        client.kill()
+        self.old_worker.kill()
+        committed = self._delivered()
+        (self.folder / "slow").unlink()
+
+        new_worker = self._serve("")
+        self.finish("new")
+        assert self.select("id, day") == [(id, id % 3) for id in range(ROWS)]
+        pids = [pid for _, pid in self.select("DISTINCT chunk, pid")]
+        assert len(pids) == self._delivered() > committed
+        assert pids == [self.old_worker.pid] * committed + [new_worker.pid] * (len(pids) - committed)
+
+    def select(self, columns: str, out: str = "out") -> list[tuple]:
+        return duckdb.execute(f"SELECT {columns} FROM '{self.folder / out}/**/*.parquet' ORDER BY 1").fetchall()
+
+    def _delivered(self) -> int:
+        return self._named_jobs.info("job").ledger.delivered
+
+    def _serve(self, script: str) -> Running:
+        arguments = f"{lake_job.__file__}:Lake", "--name", "lake", "--allow-files", str(self.folder)
+        worker = self._deployment.start("run", *arguments, script=script)
+        worker.wait_for("serves at", within_s=WAIT_S)
+        return worker
+
+    def _start(self, age: str, **options: object) -> Running:
+        return self._deployment.start(json.dumps(self.options | options), script=self._client_scripts[age], fresh=True)
+
+
+@pytest.fixture
+def job(released: str, direct: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+    monkeypatch.setenv("JOB_FOLDER", str(tmp_path))
+    with cluster() as deployment, Client(deployment.endpoint, journal=str(tmp_path / "journal.db")) as client:
+        yield Job(deployment, client, tmp_path, released, direct)
+
+
+def test_incremental_job_continues_in_its_second_night(job: Job) -> None:
+    job.options.update(source={"incremental": True}, sink={"partition_by": "day"})
+    job.add_file(range(1000))
+    job.finish("old")
+    job.add_file(range(1000, ROWS))
+    job.upgrade_halfway(delivered_before=1000)
+
+    job.add_file(range(ROWS, ROWS + 10))
+    job.finish("new")
+    assert job.select("id") == [(id,) for id in range(ROWS + 10)]
+
+
+@pytest.mark.parametrize("sink", [{"partition_by": "day"}, pytest.param({}, marks=pytest.mark.long)])
+def test_replacing_job_continues_and_removes_the_earlier_output(job: Job, sink: dict) -> None:
+    job.add_file(range(1000))
+    job.finish("old", name="earlier", sink=sink)
+    job.add_file(range(1000, ROWS))
+    job.options.update(sink=sink | {"replace": True})
+    job.upgrade_halfway()
+
+
+@pytest.mark.parametrize("source", [{"chunk": 3000}, pytest.param({}, marks=pytest.mark.long)])
+def test_wide_table_job_continues_with_the_same_chunks(job: Job, source: dict) -> None:
+    """A row has 8 kB, so the limit on a chunk's size decides where it ends."""
+    job.options.update(function="table", source=source)
+    job.add_file(range(ROWS), text_columns=20)
+    job.finish("old", name="uninterrupted", out="expected")
+    job.upgrade_halfway()
+    assert job.select("id, chunk") == job.select("id, chunk", "expected")
