@@ -19,6 +19,7 @@ NAMES = (
     *("csv_job", "file_memory", "pydantic_models"),
     *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
     *("direct_reads", "file_night", "file_partitions", "partition_memory"),
+    *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),
     *("table_wide", "table_vectors", "table_ordinary", "table_memory", "float_lists"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),

@@ -65,9 +65,9 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
         server, etcd = start_postgres(fleet, Path(folder)), fleet.registry()
         for number, system in enumerate(systems * rounds):
             url, report = f"{server}/round{number}", Path(folder, f"round{number}")
-            _execute(f"{server}/postgres", f"CREATE DATABASE round{number}")
+            execute(f"{server}/postgres", f"CREATE DATABASE round{number}")
             enqueues[system].append(ask(f"{__name__}:fill_{system.lower()}", url=url, singles=singles, total=total))
-            _execute(url, "ANALYZE")
+            execute(url, "ANALYZE")
             backlogs[system].append(_drain(system, url, etcd, total, report))
     yield among("postgres_enqueue", "tasks/s", enqueues, "PgQueuer", "at least")
     yield among("postgres_backlog", "tasks/s", backlogs, "PgQueuer", "at least")
@@ -168,6 +168,6 @@ def start_postgres(fleet: Fleet, folder: Path) -> str:
     return f"postgresql://palm@127.0.0.1:{port}"
 
 
-def _execute(url: str, statement: str) -> None:
+def execute(url: str, statement: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(statement.encode())

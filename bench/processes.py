@@ -72,7 +72,7 @@ class Fleet:
     def registry(self, port: int = 0) -> str:
         """Start `palm registry`, and return its endpoint once it is ready."""
         process = self.start("-m", "palm", "registry", "--port", str(port))
-        return _first_line(process).split(" (")[0].rpartition(" ")[2]
+        return first_line(process).split(" (")[0].rpartition(" ")[2]
 
     def server(self, name: str, etcd: str, target: str = "bench.servers:Bench", *options: str) -> subprocess.Popen[str]:
         """Start a server with `palm run`, without waiting. Clients wait for it to register."""
@@ -81,7 +81,7 @@ class Fleet:
     def gateway(self, etcd: str) -> str:
         """Start `palm gateway`, and return its URL once it is ready."""
         process = self.start("-m", "palm", "gateway", "--port", "0", "--etcd", etcd)
-        return next(word for word in _first_line(process).split() if word.startswith("http"))
+        return next(word for word in first_line(process).split() if word.startswith("http"))
 
     def child(self, target: str, **arguments: Any) -> subprocess.Popen[str]:
         """Start `module:function` in a child process."""
@@ -89,7 +89,7 @@ class Fleet:
 
     def announcing(self, target: str, **arguments: Any) -> Any:
         """Start `module:function`, and return the line of JSON that it prints once it is serving."""
-        return json.loads(_first_line(self.child(target, **arguments)))
+        return json.loads(first_line(self.child(target, **arguments)))
 
     def rounds(self, target: str, package: Path = REPOSITORY, **arguments: Any) -> Callable[[], Any]:
         """Start the generator `module:function`, and return a function that gets its next value.
@@ -107,7 +107,7 @@ class Fleet:
 
         def next_value() -> Any:
             print(file=process.stdin, flush=True)
-            return json.loads(_first_line(process, ROUND_S))
+            return json.loads(first_line(process, ROUND_S))
 
         return next_value
 
@@ -161,7 +161,7 @@ def _environment() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if not key.startswith("PALM_")}
 
 
-def _first_line(process: subprocess.Popen[str], timeout_s: float = LINE_S) -> str:
+def first_line(process: subprocess.Popen[str], timeout_s: float = LINE_S) -> str:
     assert process.stdout is not None
     watchdog = Timer(timeout_s, process.kill)
     watchdog.start()

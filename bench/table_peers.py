@@ -1,4 +1,4 @@
-"""The jobs of `table_jobs` on other systems. Each public function yields the time of one job after another."""
+"""The jobs of `table_jobs` on other systems. The functions `*_seconds` yield the time of one job after another."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from bench.table_functions import CHUNK_ROWS, DIMENSIONS, FUNCTIONS, totals_of, 
 
 def daft_seconds(workload: str, source: str, out: str) -> Iterator[float]:
     """Daft reads and writes by itself, and gives Python only the columns that the function needs."""
-    os.environ.update(DO_NOT_TRACK="1", DAFT_ANALYTICS_ENABLED="0", SCARF_NO_ANALYTICS="true", DAFT_PROGRESS_BAR="0")
-    import daft
+    daft = import_daft()
 
     def total(quantities: Any, cents: Any) -> Any:
         return totals_of(quantities.to_arrow(), cents.to_arrow())
@@ -71,6 +70,14 @@ def pool_seconds(workload: str, source: str, out: str) -> Iterator[float]:
     files = sorted(Path(source).iterdir())
     with multiprocessing.get_context("spawn").Pool(2) as pool:
         yield from _times_of(lambda: pool.map(partial(_convert_file, workload, Path(out)), files, chunksize=1))
+
+
+def import_daft() -> Any:
+    """Import Daft with its telemetry turned off."""
+    os.environ.update(DO_NOT_TRACK="1", DAFT_ANALYTICS_ENABLED="0", SCARF_NO_ANALYTICS="true", DAFT_PROGRESS_BAR="0")
+    import daft
+
+    return daft
 
 
 def _times_of(run: Callable[[], object]) -> Iterator[float]:
