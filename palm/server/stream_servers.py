@@ -7,6 +7,7 @@ from typing import Any
 from palm.core.windows import YEAR_S, Window
 from palm.errors import BadRequest
 from palm.runtime.user_code.timed_steps import CLOCK
+from palm.server.properties import explain_read_only
 from palm.server.servers import RegisteredServer
 
 
@@ -61,6 +62,7 @@ class KeyedServer(RegisteredServer):
         return None
 
 
+@explain_read_only
 class TimedServer(KeyedServer):
     """A `KeyedServer` that gets each key's events in the order of their times, and has one timer for each key.
 
