@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 
 from palm.sim.services.service import Directory
+from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.unsupported.refusals import DATABASE, NO_NETWORK, POSTGRES
 from palm.sim.user_code.user_files import calling_packages
 
@@ -16,6 +17,7 @@ _KINDS_BY_CLIENT = {
     "redis": "redis",
 }
 _KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "redis", 3306: "sql", 5432: "postgres"}
+_USE_A_SERVER = "put the outside world behind a server of its own"
 INHERITED_KIND: ContextVar[str | None] = ContextVar("palm.sim.client_kind", default=None)
 """The `client_kind` of the code that created the current asyncio task. httpx connects in a task that only has anyio on
 its stack.
@@ -46,16 +48,31 @@ def no_service_at(host: str, port: int, directory: Directory | None) -> str:
         problem += f" (only on {', '.join(known)})"
     if kind is None:
         return f"{problem}, and only HTTP, Redis, PostgreSQL, S3 and SMTP can be simulated; {NO_NETWORK}"
+    if kind != "smtp" and host.endswith(".amazonaws.com") and "s3" in host:
+        kind = "s3"
+    advise = _advice_for_scenario if refusals.is_scenario else _advice_for_test
+    return f"{problem}; {advise(kind, host, port)}"
+
+
+def _advice_for_test(kind: str, host: str, port: int) -> str:
     if kind == "smtp":
-        return f'{problem}; add `sim.smtp("{host}:{port}")` to the test'
-    if host.endswith(".amazonaws.com") and "s3" in host:
-        return f"{problem}; pass the URL that `sim.s3()` returns as `endpoint_url`, or set AWS_ENDPOINT_URL_S3 to it"
+        return f'add `sim.smtp("{host}:{port}")` to the test'
+    if kind == "s3":
+        return "pass the URL that `sim.s3()` returns as `endpoint_url`, or set AWS_ENDPOINT_URL_S3 to it"
     if kind == "redis":
-        call = f'sim.redis("redis://{host}:{port}")'
+        return f'add `sim.redis("redis://{host}:{port}")` to the test, or {_USE_A_SERVER}'
+    return f'add `sim.http("{_http_url(host, port)}", app)` to the test, or {_USE_A_SERVER}'
+
+
+def _advice_for_scenario(kind: str, host: str, port: int) -> str:
+    if kind == "redis":
+        entry = f'cache: {{url: "redis://{host}:{port}"}}'
+    elif kind == "http":
+        entry = f'api: {{url: "{_http_url(host, port)}", run: "fake.py:app"}}'
     else:
-        url = {80: f"http://{host}", 443: f"https://{host}"}.get(port, f"http://{host}:{port}")
-        call = f'sim.http("{url}", app)'
-    return (
-        f"{problem}; add `{call}` to the test, or the service to `world.services` in the scenario file; "
-        "or put the outside world behind a server of its own"
-    )
+        return f"`world.services` cannot declare {kind.upper()}, so {_USE_A_SERVER}"
+    return f"add `{entry}` to `world.services` in the scenario file, or {_USE_A_SERVER}"
+
+
+def _http_url(host: str, port: int) -> str:
+    return {80: f"http://{host}", 443: f"https://{host}"}.get(port, f"http://{host}:{port}")

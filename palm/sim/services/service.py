@@ -189,10 +189,9 @@ def find_service(world: object, name: str) -> Service:
     """Return the service with the given URL, host or declared name, and raise BadRequest unless exactly one matches."""
     directory = directory_of(world)
     services = [] if directory is None else list(directory.services.values())
-    if directory is not None and "://" in name:
+    found: list[Service | None] = [service for service in services if name in service.aliases]
+    if not found and directory is not None and "://" in name:
         found = [directory.find(*parse_url(name, tuple(DEFAULT_PORTS))[1:])]
-    else:
-        found = [service for service in services if name in service.aliases]
     if len(found) != 1 or found[0] is None:
         known = ", ".join(service.name for service in services) or "none"
         raise BadRequest(f"{name} does not match exactly one simulated service; the services are: {known}")

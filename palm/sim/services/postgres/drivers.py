@@ -19,7 +19,7 @@ from palm.sim.services.service import Service
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.patching.patches import Patches
-from palm.sim.user_code.unsupported.refusals import POSTGRES, lifted
+from palm.sim.user_code.unsupported.refusals import EARLIER_POSTGRES, POSTGRES, lifted
 from palm.sim.user_code.unsupported.refused_calls import refusal
 
 MAX_TEST_WAIT_S = 600.0
@@ -92,6 +92,10 @@ class Drivers:
         """Drive a generator of psycopg. Yields what to wait for, and receives the `poll` events that occurred."""
         kernel = self._service.kernel
         began_ns = kernel.now
+        # The first step already sends the statement, so a real connection must be refused before it. One that has hung
+        # up, as those of an earlier simulation have, can send nothing, and its pool may only be tidying it up.
+        if fileno is not None and not poll_descriptor(fileno, 0, 0):
+            self._bridge_of(fileno, is_connecting=False)
         try:
             wanted = next(steps)
             while True:
@@ -131,5 +135,5 @@ class Drivers:
         is_connecting &= environment is not None or threading.current_thread() is self._thread
         bridge = bridges.take_over(descriptor, self._service) if is_connecting else bridges.find(descriptor)
         if bridge is None and environment is not None:
-            raise refusal(POSTGRES, environment.world)
+            raise refusal(POSTGRES if is_connecting else EARLIER_POSTGRES, environment.world)
         return bridge

@@ -22,6 +22,10 @@ POSTGRES = (
     "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: connect to the URL that "
     "`sim.postgres()` returns"
 )
+EARLIER_POSTGRES = (
+    "this PostgreSQL connection was opened outside the simulation, so it may lead to a real database: open the "
+    "connection or its pool in the server's constructor or `on_start`"
+)
 BLOCKING_LIBPQ = (
     "psycopg's `PGconn` would wait for a real socket in C, which cannot be simulated: call `psycopg.connect` with the "
     "URL that `sim.postgres()` returns"
@@ -57,6 +61,25 @@ TEST_WAIT = (
 )
 INPUT = "there is no keyboard input in the simulator: take what you need from the message"
 OTHER_PROCESS = "a simulated process can signal only itself: stop others with `crash` in the scenario"
+
+IN_SCENARIO = {
+    DATABASE: (
+        "a socket cannot be opened in the simulator, so this database is unreachable: name an SQLite file in "
+        '`world.env`, such as "sqlite:///{folder}/shop.db"'
+    ),
+    POSTGRES: (
+        "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: declare it in "
+        '`world.services`, as in `db: {url: "postgresql://db/shop"}`, and pass that URL in `world.env`'
+    ),
+    BLOCKING_LIBPQ: (
+        "psycopg's `PGconn` would wait for a real socket in C, which cannot be simulated: call `psycopg.connect`, and "
+        "declare the database in `world.services`"
+    ),
+}
+"""Replacements for the messages that advise a method of `sim`, which a scenario file cannot call."""
+
+is_scenario = False
+"""Whether a scenario file is running, and not a Python test."""
 
 PGCONN_METHODS = {"connect": BLOCKING_LIBPQ, "ping": BLOCKING_LIBPQ, "connect_start": POSTGRES}
 """The class methods of psycopg's `PGconn` that connect. They raise neither audit nor profile events."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from palm.errors import HarnessError
+from palm.sim.user_code.unsupported import refusals
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
 
@@ -35,6 +36,8 @@ def refusal(reason: str, world: object) -> HarnessError:
     `world` identifies the simulation, and is None if the call was made before any simulated process existed. Such an
     early call is not recorded here. It is recorded later, when each simulated process runs the same code again.
     """
+    if refusals.is_scenario:
+        reason = refusals.IN_SCENARIO.get(reason, reason)
     if world is not None:
         _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None
     return HarnessError(reason)
