@@ -15,6 +15,9 @@ from palm.scenario.yaml_strict import Node, Text
 
 MAX_FILE_BYTES = 256 << 20
 
+_DYNAMIC_DEFINITIONS = ("*", "__getattr__", "exec", "globals", "locals", "setattr", "vars")
+"""With any of these, a module can have attributes that its source does not name."""
+
 _PARSE_LOCK = threading.Lock()
 """A lock that allows only one thread at a time to call `ast.parse`. In Python 3.11, `ast.parse` raises SystemError if a
 garbage collection during parsing lets another thread start parsing too.
@@ -90,6 +93,12 @@ class Source:
     """The string literals that the file passes to `self.mark`. The value is None if the list may be incomplete, because
     an argument is not a literal or the file imports a local module.
     """
+    identifiers: frozenset[str]
+    """The names that the file defines, imports or uses, in any scope."""
+
+    def may_define(self, name: str) -> bool:
+        """Return False if the module cannot have an attribute of this name."""
+        return not self.identifiers.isdisjoint({name, *_DYNAMIC_DEFINITIONS})
 
 
 def read_source(node: Node, path: Path) -> Source:
@@ -125,7 +134,11 @@ def read_source(node: Node, path: Path) -> Source:
     methods = {item.name: tuple(_member_names(item.body)) for item in nodes if isinstance(item, ast.ClassDef)}
     calls = any(isinstance(item, ast.Attribute) and item.attr in ("call", "acall") for item in nodes)
     marks = None if _imports_local_modules(nodes, path.parent) else _mark_names(nodes)
-    return Source((*bases, *imported), tuple(defined), served, bases, methods, calls, marks)
+    return Source((*bases, *imported), tuple(defined), served, bases, methods, calls, marks, _identifiers(nodes))
+
+
+def _identifiers(nodes: list[ast.AST]) -> frozenset[str]:
+    return frozenset(getattr(node, field, None) or "" for node in nodes for field in ("id", "name", "asname"))
 
 
 def _imports_local_modules(nodes: list[ast.AST], folder: Path) -> bool:

@@ -19,6 +19,7 @@ from palm.scenario.actions import (
     ServiceFault,
     has_duration,
 )
+from palm.scenario.actions.clients import JournalLosesCommits, JournalStandbyDown
 from palm.scenario.actions.links import Cut, Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, MarkFault, Restart, Revoke, Scale, Upgrade
 from palm.scenario.actions.registry import EnableSecureMode, RejectPasswords
@@ -27,6 +28,7 @@ from palm.scenario.chaos import Chaos
 from palm.scenario.expectations import Bounded, Check, DeadlineHonest, ExpectedEvent, InOrder, PerKeyOrder
 from palm.scenario.jobs import JobBlock
 from palm.scenario.model import Scenario
+from palm.scenario.postgres_urls import parse_destination
 from palm.scenario.script import (
     INSTANCE_EVENTS,
     JOB_EVENTS,
@@ -35,6 +37,7 @@ from palm.scenario.script import (
     Step,
     When,
 )
+from palm.scenario.services import check_together
 from palm.scenario.targets import (
     LOCAL,
     REGISTRY,
@@ -65,6 +68,9 @@ def check_references(scenario: Scenario, root: Node) -> None:
     """Raise ScenarioError if the scenario uses an undeclared name, or if its script has a step that can never run."""
     names = _Names(scenario)
     names.check_declared(root)
+    if scenario.world.services:
+        check_together(scenario.world.services, node_at(root, "world", "services"))
+        _check_standby_faults(scenario, root)
     if not scenario.load and not scenario.programs:
         root.position.reject("scenario needs the key 'load', with its jobs, or the key 'programs'")
     for index, program in enumerate(scenario.programs):
@@ -97,6 +103,17 @@ def check_references(scenario: Scenario, root: Node) -> None:
         names.check_chaos(scenario.chaos, scenario.clock, node_at(root, "chaos"))
     _check_step_times(scenario, root)
     names.check_expect(scenario, root)
+
+
+def _check_standby_faults(scenario: Scenario, root: Node) -> None:
+    journal = parse_destination(scenario.world.env.get("PALM_JOURNAL", ""))
+    if journal is None or all(service.database != journal for service in scenario.world.services.values()):
+        return
+    for index, step in enumerate(scenario.script):
+        if isinstance(step.action, JournalLosesCommits | JournalStandbyDown):
+            node_at(root, "script", index, "do").position.reject(
+                "a journal in the simulated PostgreSQL has no standby: remove PALM_JOURNAL from world.env"
+            )
 
 
 def _check_unique(kind: str, ids: list[str], node: Node) -> None:

@@ -130,9 +130,15 @@ RUN = Parser(
 FUNCTION = Parser("a function such as checks/colours.py:all_blue", _read_function, lambda: _PYTHON_REFERENCE)
 
 
-def _read_app(node: Node) -> CodeRef:
-    file, name = _split_reference(node, APP.expected)
-    return CodeRef(find_at(node, file), name, None)
+def _callable(expected: str) -> Parser[CodeRef]:
+    """Return a parser for a reference to something that its file may define, assign or import."""
+
+    def read(node: Node) -> CodeRef:
+        file, name = _split_reference(node, expected)
+        return CodeRef(find_at(node, file), name, None)
+
+    return Parser(expected, read, lambda: _PYTHON_REFERENCE)
 
 
-APP = Parser("a WSGI or ASGI application such as bank.py:app", _read_app, lambda: _PYTHON_REFERENCE)
+APP = _callable("a WSGI or ASGI application such as bank.py:app")
+SETUP = _callable("a function such as schema.py:migrate")

@@ -22,7 +22,7 @@ from palm.scenario.run.chaos import as_plain_script
 from palm.scenario.yaml_strict import read_file
 
 _HASH_CHARS = 8
-_PATH_KEYS = {"run", "to", "file", "empirical", "calibration"}
+_PATH_KEYS = {"run", "setup", "to", "file", "empirical", "calibration"}
 
 
 def folder_of(path: Path) -> Path:

@@ -15,6 +15,7 @@ from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
 from palm.scenario.primitives import ActionResult, count_from_now
+from palm.scenario.run.postgres import start_postgres
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
@@ -50,15 +51,18 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 def start_services(scenario: Scenario, world: World) -> None:
-    """Start the scenario's simulated HTTP and Redis services. Raises ScenarioError if a service's web application
-    cannot be loaded, or if two services have the same address.
-    """
+    """Start the scenario's simulated services. Raises ScenarioError if one of them cannot start."""
     if not scenario.world.services:
         return
     services = Services(world)
-    for name, block in scenario.world.services.items():
+    # The database is first, because the file of a web application may read its URL from the environment.
+    for name, block in sorted(scenario.world.services.items(), key=lambda entry: entry[1].database is None):
         try:
-            if block.run is None:
+            if block.database is not None:
+                url = start_postgres(services, block.database, block.setup, scenario.world.env)
+                service = find_service(world.kernel, url)
+                service.aliases = {block.url}  # not "postgres", which another service may have as its name
+            elif block.run is None:
                 service = services.add_redis(block.url)
             else:
                 service = services.add_http(block.url, load_function(block.run.file, block.run.class_name))

@@ -1,0 +1,75 @@
+"""Starts the PostgreSQL database that a scenario declares."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from unittest import SkipTest
+
+from palm.errors import ScenarioError
+from palm.scenario.postgres_urls import replace_urls
+from palm.scenario.sources import CodeRef
+from palm.sim.services.postgres.addresses import Destination
+from palm.sim.services.postgres.server import REQUIREMENT, shared_server
+from palm.sim.services.services import Services
+from palm.sim.user_code.environment import thread
+from palm.sim.user_code.patching.patches import patched
+from palm.sim.user_code.server_files import load_function
+from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.sim.user_code.user_files import describe_error
+
+_DISCARD = logging.NullHandler()
+
+
+def start_postgres(services: Services, declared: Destination, setup: CodeRef | None, env: Mapping[str, str]) -> str:
+    """Provide the database, put its URL into the environment variables that `env` has set, and return that URL."""
+    try:
+        url = shared_server().url
+    except SkipTest:
+        raise ScenarioError(f"this service needs {REQUIREMENT}") from None
+    # Otherwise SQLAlchemy prints a traceback when it collects the connection of a killed process, even after the run.
+    logging.getLogger("sqlalchemy.pool").addHandler(_DISCARD)
+    for name in env:
+        os.environ[name] = replace_urls(os.environ[name], declared, url)
+    if setup is None:
+        return services.add_postgres(None, declared)
+    return services.add_postgres(_Setup(setup, setup.file.read_bytes(), dict(env)), declared)
+
+
+@dataclass(frozen=True)
+class _Setup:
+    """Runs a scenario's `setup` function. A later run with equal fields starts from a copy of the result."""
+
+    function: CodeRef
+    source: bytes
+    env: Mapping[str, str]
+
+    def __call__(self, url: str) -> None:
+        file, name = self.function.file, self.function.class_name
+        setup = load_function(file, name)
+        try:
+            with patched(thread, "test_clocks", (_SetupClock(),)):
+                if inspect.iscoroutine(result := setup(url)):
+                    asyncio.run(result)
+        except (Exception, SystemExit) as error:  # the user's function may raise anything
+            raise ScenarioError(f"setup: {name}(url) raised {describe_error(error, file)}") from error
+
+
+class _SetupClock:
+    """Starts when a run does, so that the dates in rows suit the servers' clock. Implements `environment.Clock`."""
+
+    def __init__(self) -> None:
+        self._slept_ns = 0
+
+    def wall(self) -> int:
+        return EPOCH_NS + self._slept_ns
+
+    def monotonic(self) -> int:
+        return self._slept_ns
+
+    def pause(self, duration: int) -> None:
+        self._slept_ns += duration
