@@ -47,24 +47,29 @@ def held_by_client(engine: ClientEngine) -> list[str]:
         if job.open_messages or job.usage.unconsumed
     ]
     known = {job.id for job in jobs.values()}
-    return found + [
-        f"{engine.host.name} refers to a finished job in {path}" for path in _references_to_finished_jobs(engine, known)
-    ]
+    paths = _references_to_finished_jobs(engine, lambda job: job in known)
+    return found + [f"{engine.host.name} refers to a finished job in {path}" for path in paths]
 
 
 def held_by_instance(name: str, serving: ServerInstance, still_open: Container[JobId]) -> list[str]:
     """Describe the state that an instance still holds for finished jobs."""
+
+    def is_open(job: JobId) -> bool:
+        # All tasks of one route and priority run as one job, which no client has started and which never ends.
+        is_for_tasks = job.client == serving.host.transport.peer and job.incarnation == 0
+        return is_for_tasks or job in still_open
+
     node = serving.node
     found = [f"{name} runs {node.in_flight} messages of finished jobs"] if node.in_flight else []
     found += [f"{name} {description}" for description in node.describe_leftovers(still_open)]
     return found + [
-        f"{name} refers to a finished job in {path}" for path in _references_to_finished_jobs(serving, still_open)
+        f"{name} refers to a finished job in {path}" for path in _references_to_finished_jobs(serving, is_open)
     ]
 
 
-def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> list[str]:
-    """Search the objects reachable from `root` for references to finished jobs, meaning job ids that are not in
-    `still_open`. Return the attribute path that leads to each such reference.
+def _references_to_finished_jobs(root: object, is_open: Callable[[JobId], bool]) -> list[str]:
+    """Search the objects reachable from `root` for references to finished jobs, meaning job ids for which
+    `is_open` is false. Return the attribute path that leads to each such reference.
     """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
@@ -74,7 +79,7 @@ def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> 
     while pending:
         path, value = pending.popleft()  # breadth-first, to report the shortest path
         if type(value) is JobId:
-            if value not in still_open:
+            if not is_open(value):
                 found[path] = None
         elif (key := id(value)) not in seen:
             seen[key] = value
