@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 
 from palm.journal.pool import PooledJournal
@@ -13,6 +13,7 @@ from palm.sim.journal import SimJournal
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.server import NAME
+from palm.sim.services.postgres.spare_journal import use_spare_journal
 from palm.sim.services.postgres.wire import Message, pop_message, startup_message
 from palm.sim.user_code.environment import outside_user_code
 
@@ -42,9 +43,15 @@ class Journals:
             if not self._is_migrated:  # as a deployment does, so that the migrations are not steps of every run
                 self._is_migrated = True
                 self._backend.submit(Batch([startup_message(NAME, NAME)], ""))
-                with closing(journal), journal.transaction(read_only=True):
-                    pass
+                self._migrate(journal)
         return journal
+
+    def _migrate(self, journal: PooledJournal) -> None:
+        with closing(journal):
+            with contextmanager(journal._transact)(False) as tx:  # `transaction` would migrate first
+                use_spare_journal(tx, self._database.server)
+            with journal.transaction(read_only=True):
+                pass
 
     def listen(self, channel: str) -> None:
         if (name := channel_id(channel).encode()) not in self._channels:
@@ -52,7 +59,7 @@ class Journals:
             with outside_user_code():
                 self._backend.submit(Batch([Message(b"Q", b"LISTEN %s\0" % name)], ""))
 
-    def reply(self, data: bytes, outcome: str | None = None) -> None:
+    def reply(self, data: bytes, outcome: str | None = None, *, is_uncommitted: bool = False) -> None:
         for message in iter(partial(pop_message, bytearray(data)), None):
             if message.kind == b"A":
                 name, text, _ = message.body[4:].split(b"\0")
