@@ -48,7 +48,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("palm")
     group = parser.getgroup("palm", "PALM's simulator")
     group.addoption(
-        "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10)"
+        "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10 to 30)"
     )
     group.addoption("--palm-replay", metavar="RUN", help="replay the run that a failed @explore test reported")
     group.addoption("--palm-debug", action="store_true", help="with --palm-replay, open pdb just before each fault")

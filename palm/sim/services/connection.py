@@ -130,13 +130,13 @@ class Connection:
 
     # -- the service's end --------------------------------------------------------------------------------------------
 
-    def reply(self, data: bytes, outcome: str | None = None) -> None:
+    def reply(self, data: bytes, outcome: str | None = None, *, is_uncommitted: bool = False) -> None:
         """Send data to the client.
 
         `outcome` is a short summary of the reply, which is shown in the test's timeline. The caller should pass
         `outcome` only with the last part of the reply to the oldest pending request.
         """
-        self._to_client(partial(self._deliver, data, outcome))
+        self._to_client(partial(self._deliver, data, outcome, is_uncommitted))
 
     def report_wait(self, holder: str) -> None:
         if self._unanswered and (effect := self._unanswered[0]) is not None:
@@ -170,11 +170,14 @@ class Connection:
         self.kernel.trace.record("client", self._service.name, "request")
         request.execute()
 
-    def _deliver(self, data: bytes, outcome: str | None) -> None:
+    def _deliver(self, data: bytes, outcome: str | None, is_uncommitted: bool) -> None:
         if not self.is_at_end and not self._is_closed:
             self.received += data
             if outcome is not None and self._unanswered:
-                self._answered.append((self._unanswered.popleft(), outcome))
+                effect = self._unanswered.popleft()
+                if effect is not None:
+                    effect.is_uncommitted = is_uncommitted
+                self._answered.append((effect, outcome))
             self._notify()
 
     def _reset(self) -> None:

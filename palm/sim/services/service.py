@@ -49,11 +49,12 @@ class Client(Protocol):
     def report_wait(self, holder: str) -> None:
         """Record in the timeline that the oldest pending request waits for a lock. `holder` describes who has it."""
 
-    def reply(self, data: bytes, outcome: str | None = None) -> None:
+    def reply(self, data: bytes, outcome: str | None = None, *, is_uncommitted: bool = False) -> None:
         """Send data to the client.
 
         `outcome` is a short summary of the reply, which is shown in the test's timeline. The caller should pass
-        `outcome` only with the last part of the reply to the oldest pending request.
+        `outcome` only with the last part of the reply to the oldest pending request. `is_uncommitted` says that this
+        request has committed nothing, and left a transaction open.
         """
 
     def hang_up(self) -> None: ...

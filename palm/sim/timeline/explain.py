@@ -15,6 +15,7 @@ from pathlib import PurePath
 from typing import TypeVar
 
 from palm.sim.kernel import FOREVER, NANOSECONDS
+from palm.sim.timeline.journal_operations import with_folded_sql
 from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Execution, Step, Timeline
 from palm.sim.timeline.races import Race, likeliest_race
 from palm.sim.timeline.targets import key_of
@@ -49,7 +50,7 @@ class Explanation:
 
     def steps(self) -> list[Step]:
         """Return the timeline's entries in order, without those that would only clutter the report."""
-        return [step for step in self.timeline.steps if _is_shown(step)]
+        return [step for step in with_folded_sql(self.timeline.steps) if _is_shown(step)]
 
     def as_text(self) -> str:
         steps = self.steps()

@@ -23,7 +23,15 @@ from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.process import Process as Process
 from palm.sim.user_code.environment import current_environment, thread
-from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, current_stack, is_importing
+from palm.sim.user_code.origin import (
+    Message,
+    SourceLine,
+    current_message,
+    current_origin,
+    current_stack,
+    is_importing,
+    is_in_journal,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +89,8 @@ REQUEST_KINDS = frozenset({"http", "redis", "postgres", "smtp", "journal"})
 drop the reply.
 """
 
+SQL_KINDS = frozenset({"postgres", "sqlite"})
+
 OWN_WORK: ContextVar[str | None] = ContextVar("palm.sim.own_work", default=None)
 """The description of the operations that PALM now performs by itself, or "" if they are not reported at all. It does
 not apply to those of the user's code.
@@ -105,6 +115,8 @@ class Effect:
         waited_for: A description of each holder of a database lock for which the operation had to wait.
         statements: The whole text and the parameters of each SQL statement, which `description` abbreviates.
         is_in_transaction: Whether the database connection had a transaction open before the operation.
+        is_uncommitted: Whether the operation has committed nothing, and left a transaction open.
+        is_journal: Whether the operation is one of PALM's own statements in its journal.
         stack: The lines of the user's code and of libraries that led to the operation, outermost first.
     """
 
@@ -120,6 +132,8 @@ class Effect:
     statements: Sequence[Statement] = ()
     stack: tuple[SourceLine, ...] = ()
     is_in_transaction: bool = False
+    is_uncommitted: bool = False
+    is_journal: bool = False
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
@@ -187,6 +201,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     if is_importing():  # asked last, because it walks the stack, and most of PALM's own work is not reported
         return None
     started.stack = current_stack()
+    started.is_journal = kind == "journal" or (kind in SQL_KINDS and is_in_journal())
     fault = _observe(started, "before")
     if kind in REQUEST_KINDS:
         started.fault = fault

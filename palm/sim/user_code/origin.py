@@ -12,6 +12,9 @@ from palm.core.message import Header
 from palm.runtime.user_code.envelope import CURRENT, Envelope
 from palm.sim.user_code.user_files import is_library, is_user_file
 
+_JOURNAL_MODULES = ("palm.tasks.", "palm.journal.pool", "palm.django.journal")
+_CALLERS_OF_USERS_SQL = ("palm.connectors.", "palm.runtime.", "palm.sim.kernel")
+
 
 class Message(NamedTuple):
     """The message that a user's function is handling, or the first message if the function handles a batch.
@@ -86,6 +89,19 @@ def _users_line() -> SourceLine | None:
             return SourceLine(frame.f_code.co_filename, frame.f_lineno)
         frame = frame.f_back
     return None
+
+
+def is_in_journal() -> bool:
+    """Return whether the running SQL comes from PALM's journal or tasks, even if it is on the user's connection."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__") or ""
+        if module.startswith(_JOURNAL_MODULES):
+            return True
+        if module.startswith(_CALLERS_OF_USERS_SQL) or is_user_file(frame.f_globals.get("__file__") or "<none>"):
+            break
+        frame = frame.f_back
+    return False
 
 
 def is_importing() -> bool:

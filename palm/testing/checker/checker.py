@@ -272,7 +272,8 @@ class Checker:
         trial = self._check_run(item.workload, Plan(0))
         faults = set(FAULTS) - {"delay"} if item.has_faults else {"delay"}
         run = trial.run if item.has_faults else _with_race_windows(trial.run, item.workload)
-        search, repeats = Search(run, Coverage(), faults, PAUSE_MS, pairs=False), Repeats()
+        # The weights decide which runs are required, and `Repeats` skips those that would show nothing new.
+        search, repeats = Search(run, Coverage(), faults, PAUSE_MS, pairs=False, ranks_last=False), Repeats()
         # The steps do not show what calls do in shared memory, and a replay has the time to try every timing.
         skips_nothing = item.workload.shares_instance or self._workloads is None
         waiting: list[tuple[bool, Candidate]] = []

@@ -11,7 +11,7 @@ from typing import Any, overload
 
 from palm.errors import BadRequest, did_you_mean
 from palm.testing.explorer import examples
-from palm.testing.explorer.exploration import Exploration, Failure, Options
+from palm.testing.explorer.exploration import DEFAULT_BUDGET_S, Exploration, Failure, Options
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.plan import FAULTS, Plan
 from palm.testing.explorer.runner import Runner
@@ -28,7 +28,7 @@ def explore(test: Test, /) -> Callable[..., None]: ...
 @overload
 def explore(
     *,
-    budget_s: float = 10.0,
+    budget_s: float = DEFAULT_BUDGET_S,
     faults: Collection[str] = FAULTS,
     pairs: bool = True,
     pause_s: float = 8.0,
@@ -42,7 +42,7 @@ def explore(
     test: Test | None = None,
     /,
     *,
-    budget_s: float = 10.0,
+    budget_s: float = DEFAULT_BUDGET_S,
     faults: Collection[str] = FAULTS,
     pairs: bool = True,
     pause_s: float = 8.0,
@@ -63,7 +63,9 @@ def explore(
         test: The test function, which may be `async`. When you call the decorator with options, as in
             `@explore(budget_s=60)`, do not pass `test`.
         budget_s: The CPU time to spend on the test, in seconds, not counting set-up such as migrations. With
-            Hypothesis's `@given`, this time is divided among the generated examples.
+            Hypothesis's `@given`, this time is divided among the generated examples. If you give no budget, the test
+            continues for up to 30 s in all, until each line that commits, writes a file or sends a request has had a
+            kill in some example.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
@@ -105,6 +107,9 @@ def explore(
     A client can be killed, paused or delayed at each of its steps, and its commit can be delayed, refused or left
     without a reply. PALM's own polling of the journal has no steps. If a store has `durable=False`, the instance that
     holds its last replica is never killed.
+
+    Two kinds of fault are tried last: those inside PALM's own journal statements and hidden files, and kills after an
+    SQL write that is not committed yet. The commit of an `enqueue` in your function counts as your own.
 
     To stagger concurrent calls, `explore` starts one of them late, and holds another between two steps until the late
     one has ended. It tries 20 other seeds, which change latencies and the order of tasks. Of the pairs of faults, it

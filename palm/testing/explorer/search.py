@@ -3,7 +3,8 @@
 An *injection point* is one kind of fault at one operation of a test run. Many injection points are the same fault at
 the same source line, and differ only in which message the server is handling. The search groups injection points by
 kind of fault and source line. It tries one injection point from every group before it tries a second point from any
-group. In this order, the search reaches every source line early, even if the test sends many messages.
+group. In this order, the search reaches every source line early, even if the test sends many messages. The points
+that `Ranking` puts last come after all of these rounds.
 
 Some races need two changes of timing: one call must start late, and another must be held up until that one has ended.
 So each run that delays the start of a function is repeated with a longer delay in the calls that overtook it.
@@ -14,7 +15,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count, zip_longest
 from math import inf
 from typing import NamedTuple
@@ -25,6 +26,7 @@ from palm.sim.user_code.effects import Phase
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.explorer.injector import MILLISECONDS, Opportunity
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point, faults_at
+from palm.testing.explorer.ranking import Ranking
 from palm.testing.explorer.runner import Run
 
 OTHER_SEEDS = 20
@@ -44,6 +46,8 @@ at no more than this many moments.
 """
 LINE_PRIORITY = 0.5
 """The latest priority at which a source line gets its first fault."""
+LAST_WEIGHT = 1_000_000
+"""Added to the weight of a fault that is ranked last. No group has as many points."""
 STAGGER_WEIGHT = 0.35
 MAX_STAGGERS = 4
 """For how many pairs of messages one function is started late while another is held up at one source line."""
@@ -54,10 +58,18 @@ class Candidate(NamedTuple):
     order: int
     plan: Plan
     group: Hashable
+    killed_line: SourceLine | None = None
+    """The user's line after whose commit or request this run kills the process, if it does."""
 
     @property
     def is_in_first_round(self) -> bool:
         return self.priority < 1 and type(self.group) is not PairGroup
+
+
+class _Choice(NamedTuple):
+    point: Point
+    weight: float
+    killed_line: SourceLine | None
 
 
 @dataclass(slots=True)
@@ -77,6 +89,8 @@ class Coverage:
     """An effect of a server at which `explore` cannot inject faults, if there is one."""
     lines: dict[SourceLine, bool] = field(default_factory=dict)
     """The source lines that have a fault point, and for each whether a fault was injected there."""
+    killed_lines: set[SourceLine] = field(default_factory=set)
+    """The `killed_line` of each run so far, in any Hypothesis example."""
     divergence: str = ""
     """The first step at which a run differed from the fault-free run before its own fault, if any did."""
     cpu_s: float = 0.0
@@ -106,9 +120,21 @@ class Search:
 
     Call `pop` to get the seed and faults for the next run of the test. After each run of the test, the caller must pass
     the finished run to `record_run`. That method may add further runs to the queue.
+
+    Without `ranks_last`, every fault has the weight that `faults_at` gives it.
     """
 
-    def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
+    def __init__(
+        self,
+        baseline: Run,
+        coverage: Coverage,
+        faults: Collection[str],
+        pause_ms: int,
+        pairs: bool,
+        *,
+        ranks_last: bool,
+    ) -> None:
+        self._ranks_last = ranks_last
         self._coverage = coverage
         self._faults = faults
         self._tries_pairs = pairs
@@ -140,6 +166,17 @@ class Search:
         queue = self._pairs if self._pairs and prefers_pairs else self._singles
         return heappop(queue) if queue else None
 
+    def pop_missing_kill(self) -> Candidate | None:
+        """Return a kill for a line that commits or sends a request and has not had one, or None if all have."""
+        kills = (candidate for candidate in self._singles if candidate.killed_line is not None)
+        missing = [candidate for candidate in kills if candidate.killed_line not in self._coverage.killed_lines]
+        if not missing:
+            return None
+        first = min(missing)
+        self._singles.remove(first)
+        heapify(self._singles)
+        return first
+
     def keep_only(self, group: Hashable) -> None:
         """Restrict the search to the given kind of fault at the given source line. This combination is already known to
         make the test fail.
@@ -156,6 +193,8 @@ class Search:
     def record_run(self, candidate: Candidate, run: Run) -> None:
         coverage, faults = self._coverage, len(run.plan.points)
         coverage.tried[candidate.group] += 1
+        if candidate.killed_line is not None:
+            coverage.killed_lines.add(candidate.killed_line)
         coverage.seeds_tried += faults == 0
         is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
         coverage.points_tried += is_complete and not is_pair
@@ -181,26 +220,28 @@ class Search:
         each code location that `run` reached and no earlier run did.
         """
         self._fault_free[run.plan.seed] = run.timeline.steps
-        groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
+        ranking = Ranking(run.timeline)
+        groups: dict[Hashable, list[_Choice]] = defaultdict(list)
         best_of_line: dict[SourceLine, tuple[float, Hashable]] = {}
         for opportunity in run.opportunities:
             if opportunity.site not in self._known_sites:
-                for point, weight in self._points_at(opportunity):
-                    groups[point.fault, opportunity.site].append((point, weight))
+                for choice in self._choices_at(opportunity, ranking):
+                    is_last = choice.weight >= LAST_WEIGHT
+                    group: Hashable = choice.point.fault, opportunity.site, is_last
+                    groups[group].append(choice)
                     line = opportunity.step.source
-                    if line and weight < best_of_line.get(line, (inf,))[0]:
-                        best_of_line[line] = weight, (point.fault, opportunity.site)
+                    if line and not is_last and choice.weight < best_of_line.get(line, (inf,))[0]:
+                        best_of_line[line] = choice.weight, group
         for line, (weight, group) in best_of_line.items():
             self._coverage.lines.setdefault(line, False)
-            groups[group][0] = groups[group][0][0], min(weight, LINE_PRIORITY)
+            groups[group][0] = groups[group][0]._replace(weight=min(weight, LINE_PRIORITY))
         self._known_sites.update(opportunity.site for opportunity in run.opportunities)
         for group, points in groups.items():
             self._coverage.points += len(points)
             for rank, index in enumerate(_evenly_spread(len(points)), self._coverage.tried[group]):
-                point, weight = points[index]
-                heappush(
-                    self._singles, Candidate(rank + weight, next(self._order), Plan(run.plan.seed, (point,)), group)
-                )
+                point, weight, killed_line = points[index]
+                plan = Plan(run.plan.seed, (point,))
+                heappush(self._singles, Candidate(rank + weight, next(self._order), plan, group, killed_line))
 
     def _add_overlap(self, first: Candidate, run: Run) -> None:
         """If the test sent more messages after a fault that held something up, schedule a run in which it lasts until
@@ -224,6 +265,7 @@ class Search:
         [late] = run.injected
         if (late.point.fault, late.point.kind) != ("delay", START):
             return
+        ranking = Ranking(run.timeline)
         for step, phase, site, _ in run.opportunities:
             if step.execution is late.step.execution or step.at_ns >= late.until_ns or not is_midway(step, phase):
                 continue
@@ -233,7 +275,7 @@ class Search:
                 self._coverage.points += 1
                 # A delay lasts at least twice as long as any function, so the late call ends within this one.
                 held = Point("delay", phase, step.kind, step.number, late.point.duration_ms * 3 // 2)
-                priority = rank + STAGGER_WEIGHT + 0.3 * (not step.writes)
+                priority = rank + STAGGER_WEIGHT + 0.3 * (not step.writes) + self._penalty(held, step, ranking)
                 plan = Plan(run.plan.seed, (late.point, held))
                 heappush(self._singles, Candidate(priority, next(self._order), plan, group))
 
@@ -246,6 +288,8 @@ class Search:
         """
         [injected] = run.injected
         affected = injected.step.execution
+        ranking = Ranking(run.timeline)
+        first_weight = first.priority if first.priority >= LAST_WEIGHT else first.priority % 1
 
         def tier(opportunity: Opportunity) -> int:
             execution = opportunity.step.execution
@@ -254,23 +298,28 @@ class Search:
             return 1 if affected is not None and execution is not None and execution.message == affected.message else 3
 
         for opportunity in sorted(run.opportunities, key=tier)[:MAX_SECOND_FAULTS]:
-            for point, weight in self._points_at(opportunity):
+            for point, weight, _ in self._choices_at(opportunity, ranking):
                 if injected.point.fault in LONG_FAULTS and point.fault in LONG_FAULTS:
                     continue  # together they would be one much longer pause than the test has asked for
                 group = PairGroup(first.group, (point.fault, opportunity.site, tier(opportunity)))
-                priority = tier(opportunity) + weight + first.priority % 1 + 2 * self._pair_counts[group]
+                priority = tier(opportunity) + weight + first_weight + 2 * self._pair_counts[group]
                 self._pair_counts[group] += 1
                 plan = Plan(run.plan.seed, (injected.point, point))
                 heappush(self._pairs, Candidate(priority, next(self._order), plan, group))
 
-    def _points_at(self, opportunity: Opportunity) -> Iterator[tuple[Point, float]]:
+    def _choices_at(self, opportunity: Opportunity, ranking: Ranking) -> Iterator[_Choice]:
         step = opportunity.step
         is_journal = step.kind == "journal" or (step.kind == "postgres" and not (step.source or step.execution))
         for fault, weight in faults_at(step, opportunity.phase).items():
             if opportunity.is_in_client and not is_journal and fault not in ("kill", "pause", "delay"):
                 continue  # an exception from a source or a sink ends the run by design
             if fault in self._faults and step.outcome != STORE_NOT_READY:
-                yield Point(fault, opportunity.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
+                point = Point(fault, opportunity.phase, step.kind, step.number, self._durations.get(fault, 0))
+                killed_line = step.source if ranking.is_essential(point, step) else None
+                yield _Choice(point, weight + self._penalty(point, step, ranking), killed_line)
+
+    def _penalty(self, point: Point, step: Step, ranking: Ranking) -> int:
+        return LAST_WEIGHT if self._ranks_last and ranking.is_last(point, step) else 0
 
 
 class PairGroup(NamedTuple):

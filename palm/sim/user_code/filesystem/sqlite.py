@@ -236,6 +236,8 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keywo
         upgrades = was_open and state.has_read and keyword not in ("COMMIT", "END")
         result = _retrying(partial(_run_reported, state, run), process, 0 if upgrades else state.timeout_ns)
         state.has_read = was_open and not writes
+        if effect is not None:  # with `autocommit=False`, a commit opens the next transaction
+            effect.is_uncommitted = connection.in_transaction and keyword not in ("COMMIT", "END", "SCRIPT")
         if effect is not None and (rows := getattr(result, "rowcount", -1)) >= 0:
             committed = "" if connection.in_transaction else ", committed"
             effect.outcome = f"{rows} row{'' if rows == 1 else 's'}{committed}"
