@@ -187,7 +187,8 @@ class Model:
     def check(self) -> None:
         with self.other.transaction() as tx:
             if not self.is_sqlite:  # no writer is left, as every write transaction of SQLite proves
-                tx.defer("SET LOCAL lock_timeout = '8s'; LOCK TABLE palm_notes IN EXCLUSIVE MODE")
+                tx.defer("SET LOCAL lock_timeout = '8s'")
+                tx.defer("LOCK TABLE palm_notes IN EXCLUSIVE MODE")
             assert rows_in(tx) == self.rows
         for _, tx, snapshot in self.readers:
             assert rows_in(tx) == snapshot
