@@ -42,8 +42,9 @@ from typing import Any, NamedTuple, Sequence
 
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.named_jobs.connector import Connector, Output
+from palm.named_jobs.isolation import trace_deferred_violation, write_isolating_rejections
 from palm.named_jobs.jobs import JobInfo
-from palm.named_jobs.outbox import output_id, write_isolating_rejections
+from palm.named_jobs.outbox import output_id
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.pruning import allow_pruning
 from palm.named_jobs.queues import UnsavedInputs
@@ -401,10 +402,12 @@ class Commit:
         if output.id in self._fatal_outputs:  # writing it would roll the transaction back again
             raise self._fatal_outputs[output.id]
         violations = tx.execute(_COUNT_VIOLATIONS) if self.checks_foreign_keys else None
-        tx.execute("SAVEPOINT palm_output")
+        tx.execute("SAVEPOINT palm_output")  # not deferred, or an earlier statement's error would count as a rejection
+        is_written = False
         try:
             for sink in self._claim.journal_sinks:
                 sink.write_in(tx, output)
+            is_written = True
             if self._shared.journal.dialect == "postgresql":  # check now, or the whole commit would fail
                 tx.execute("SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED")
             elif violations is not None and tx.execute(_COUNT_VIOLATIONS) > violations:
@@ -421,9 +424,11 @@ class Commit:
                 # The savepoint is gone, and with it the transaction.
                 self._fatal_outputs[output.id] = rejection
                 raise TransactionLost from error
-            tx.execute("RELEASE palm_output")
+            if is_written and isinstance(error, JournalError):
+                trace_deferred_violation(tx, self._claim.journal_sinks, error)
+            tx.defer("RELEASE palm_output")
             raise rejection from error
-        tx.execute("RELEASE palm_output")
+        tx.defer("RELEASE palm_output")
 
     def _write_outbox(
         self,

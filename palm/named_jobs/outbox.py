@@ -1,23 +1,24 @@
-"""Writes a named job's results to its sinks, and finds the messages whose results a sink rejects."""
+"""Copies a named job's committed results to the sinks outside the journal's database."""
 
 from __future__ import annotations
 
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any, Callable, Iterator, Sequence
+from typing import Iterator
 
 import msgspec
 
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output, Sink
+from palm.named_jobs.isolation import write_isolating_rejections
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
 from palm.named_jobs.job_threads import JobThreads
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.queues import OutboxBytes, OutcomeQueue
-from palm.named_jobs.records import pack_error, result_ids, results_of
+from palm.named_jobs.records import pack_error
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.run_state import RouteTraits
 from palm.named_jobs.table_results import writes_tables_as_rows
@@ -36,50 +37,6 @@ several to keep up.
 """
 
 _unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
-
-
-def write_isolating_rejections(
-    write: Callable[[Output], None],
-    id: str,
-    messages: Sequence[MessageResults],
-    form: StringForm,
-    traits: RouteTraits,
-    warn: Callable[[str], None],
-) -> list[Rejection]:
-    """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
-    the messages that cause the rejection, and return them with their errors.
-    """
-    try:
-        write(_output_of(id, messages, form, traits))
-        return []
-    except ResultRejected as error:
-        traits.has_set_aside = traits.is_stateful  # before any newer result is written
-        if len(messages) == 1:
-            error.sequence = messages[0].sequence
-            if error.sequence is None:  # no ledger counts such a result
-                warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
-            return [(messages[0], error)]
-    if not traits.is_stateful:  # an update must not be tried before the insert of its row
-        messages = sorted(messages, key=lambda message: message.sequence or 0)
-    half = len(messages) // 2
-    first = write_isolating_rejections(write, f"{id}a", messages[:half], form, traits, warn)
-    return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, traits, warn)
-
-
-def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, traits: RouteTraits) -> Output:
-    ids = [message.id for message in messages]
-    sequences: list[Any] = [message.sequence for message in messages]
-    payloads: list[Any] = [message.results for message in messages]
-    if set(map(type, payloads)) != {bytes}:
-        groups = list(map(results_of, payloads))
-        ids = list(chain.from_iterable(map(result_ids, ids, map(len, groups))))
-        sequences = [sequence for sequence, group in zip(sequences, groups, strict=True) for _ in group]
-        payloads = list(chain.from_iterable(groups))
-    is_ordered = traits.is_stateful or None in sequences
-    ranks = [rank for message in messages for rank in message.all_ranks()] if traits.has_set_aside else []
-    if len(ranks) < len(payloads):  # an earlier release has queued the results
-        ranks = []
-    return Output(id, ids, payloads, form, traits.types.result(), () if is_ordered else sequences, ranks)
 
 
 def output_id(commit: int) -> str:
@@ -224,14 +181,9 @@ class OutboxWriter:
             tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
         rows = [(self._job.id, sequence, self._index) for sequence in rejected]
         tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)
-        failed = 0
-        for sequence, error in rejected.items():
-            failed += len(
-                tx.execute(
-                    "INSERT INTO palm_failures VALUES (?, ?, 'failed', 'failed', ?) ON CONFLICT DO NOTHING RETURNING 1",
-                    [self._job.id, sequence, pack_error(error)],
-                )
-            )
+        insert = "INSERT INTO palm_failures VALUES (?, ?, 'failed', 'failed', ?) ON CONFLICT DO NOTHING RETURNING 1"
+        inserts = [(insert, [self._job.id, sequence, pack_error(error)]) for sequence, error in rejected.items()]
+        failed = sum(map(len, tx.execute_batch(inserts)))
         if failed:
             tx.execute(
                 "UPDATE palm_jobs SET delivered = delivered - ?, failed = failed + ? WHERE id = ?",

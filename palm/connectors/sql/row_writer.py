@@ -4,75 +4,99 @@ from __future__ import annotations
 
 import re
 import zlib
-from contextlib import contextmanager
-from itertools import groupby
-from typing import Any, Iterator, NamedTuple, Sequence
+from functools import cache
+from typing import Collection, NamedTuple, Sequence
 
 from palm.connectors.row_order import Cells
 from palm.connectors.sql.database import quoted
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import JournalError, ResultRejected
-from palm.ports.journal import Row, Transaction
+from palm.named_jobs.isolation import SentRows, with_suspect
+from palm.ports.journal import Statement, Transaction
 
 
-class _Statement(NamedTuple):
+class _Template(NamedTuple):
     """An SQL statement, and the column of each of its parameters."""
 
     sql: str
     columns: Sequence[str]
 
-    def run(self, tx: Transaction, row: dict[str, Any]) -> list[Row]:
-        with self._naming_columns():
-            return tx.execute(self.sql, [row[name] for name in self.columns])
-
-    def run_for_all(self, tx: Transaction, rows: list[dict[str, Any]]) -> None:
-        with self._naming_columns():
-            tx.executemany(self.sql, [[row[name] for name in self.columns] for row in rows])
-
-    @contextmanager
-    def _naming_columns(self) -> Iterator[None]:
-        try:
-            yield
-        except JournalError as error:
-            if number := re.search(r"portal parameter \$(\d+)", str(error)):
-                error.args = (f"{error}, which is column {self.columns[int(number[1]) - 1]!r}",)
-            raise
+    def bind(self, row: Cells) -> Statement:
+        return self.sql, tuple(map(row.__getitem__, self.columns))
 
 
 class _Plan(NamedTuple):
-    """The statements for the rows that have the same columns. `insert` runs unless `update` has returned a row."""
+    """How to write the rows that have the same columns."""
 
-    update: _Statement | None
-    insert: _Statement | None
-    """None if the rows set an identity, so that they must exist already."""
+    statement: _Template
+    identity: str = ""
+    """The identity column that the rows set, if any. `statement` then returns nothing for a row that is missing."""
+    fallback: _Template | None = None
+    """On SQLite, the insert to run if `statement` returns nothing."""
 
 
 class RowWriter:
-    """Writes rows within one transaction. `key` has the columns that identify a row, or none for plain inserts."""
+    """Writes the rows of one output within a transaction. On PostgreSQL, they share one round trip.
 
-    def __init__(self, tx: Transaction, schema: TableSchema, key: list[str]) -> None:
+    Args:
+        key: The columns that identify a row, or none for plain inserts.
+        checks_deferred: Whether a write ends by checking PostgreSQL's deferred constraints.
+    """
+
+    def __init__(
+        self, tx: Transaction, schema: TableSchema, key: list[str], rows: list[Cells], *, checks_deferred: bool
+    ) -> None:
         self._tx = tx
         self._schema = schema
         self._key = key
+        self._indexes = {id(row): index for index, row in enumerate(rows)}
+        self._checks = [("SET CONSTRAINTS ALL IMMEDIATE", ())] if checks_deferred else []
+        self.sent = SentRows([], [])
         self.updates_rows = key not in ([], [ID_COLUMN])
         # PostgreSQL fixes the parameter types of a prepared statement, so other column types need another text.
         self._table = f"/* {zlib.crc32(repr(schema.columns).encode())} */ {schema.sql_name}"
 
-    def write(self, rows: list[tuple[Cells, dict[str, int]]]) -> None:
-        """Write rows in order, each with the columns that an update leaves unchanged."""
-        for (names, kept), group in groupby(rows, key=lambda row: (tuple(row[0]), tuple(row[1]))):
-            self._run(self._plan(names, kept), [cells for cells, _ in group])
+    def write(self, arranged: Sequence[tuple[Cells, Collection[str]]]) -> None:
+        """Write the rows in this order, each with the columns that an update leaves unchanged."""
+        plan_for = cache(self._plan)
+        plans = [plan_for(tuple(row), tuple(kept)) for row, kept in arranged]
+        rows = [row for row, _ in arranged]
+        if any(plan.fallback for plan in plans):
+            for plan, row in zip(plans, rows, strict=True):
+                self._write_alone(plan, row)
+        else:
+            self._write_together(plans, rows)
 
-    def _run(self, plan: _Plan, rows: list[Cells]) -> None:
-        if plan.update is None and plan.insert is not None:
-            plan.insert.run_for_all(self._tx, rows)
-            return
-        for row in rows:
-            if plan.update is not None and plan.update.run(self._tx, row):
-                continue
-            if plan.insert is None:
-                raise self._missing_row_error(row)
-            plan.insert.run(self._tx, row)
+    def _write_alone(self, plan: _Plan, row: Cells) -> None:
+        try:
+            has_row = self._tx.execute(*plan.statement.bind(row))
+            if plan.fallback and not has_row:
+                self._tx.execute(*plan.fallback.bind(row))
+        except JournalError as error:
+            self._explain(error, plan, row)
+            raise
+
+    def _write_together(self, plans: list[_Plan], rows: list[Cells]) -> None:
+        self.sent.result_indexes[:] = [self._indexes[id(row)] for row in rows]
+        self.sent.statements[:] = [plan.statement.bind(row) for plan, row in zip(plans, rows, strict=True)]
+        try:
+            answers = self._tx.execute_batch([*self.sent.statements, *self._checks])
+        except JournalError as error:
+            position = error.statement_index
+            if position is not None and position < len(rows):
+                self._explain(error, plans[position], rows[position])
+            raise
+        for plan, row, has_row in zip(plans, rows, answers, strict=False):
+            if plan.identity and not has_row:
+                raise self._missing_row_error(row, plan.identity)
+
+    def _explain(self, error: JournalError, plan: _Plan, row: Cells) -> None:
+        """Add the row to its statement's error, and the column if PostgreSQL names a parameter."""
+        with_suspect(error, self._indexes[id(row)])
+        if number := re.search(r"portal parameter \$(\d+)", str(error)):
+            columns = dict(enumerate(plan.statement.columns, 1))
+            if column := columns.get(int(number[1])):  # the text may also come from a value
+                error.args = (f"{error}, which is column {column!r}",)
 
     def _plan(self, names: Sequence[str], kept: Sequence[str]) -> _Plan:
         """Plan for rows that have the columns `names`. An update leaves the columns `kept` unchanged.
@@ -86,20 +110,20 @@ class RowWriter:
         insert_into = f"INSERT INTO {self._table} ({', '.join(map(quoted, names))})"
         marks = ", ".join("?" * len(names))
         on_conflict = self._conflict_clause(changed)
-        upsert = _Statement(f"{insert_into} VALUES ({marks}) {on_conflict}", names)
+        upsert = _Template(f"{insert_into} VALUES ({marks}) {on_conflict}", names)
         if not self.updates_rows:
-            return _Plan(update=None, insert=upsert)
+            return _Plan(upsert)
         update = self._update(changed, matched=[*self._key, *identities])
         if identities:
-            return _Plan(update, insert=None)
+            return _Plan(update, identity=identities[0])
         if len(names) == len(self._schema.columns):
-            return _Plan(update=None, insert=upsert)
+            return _Plan(upsert)
         if self._schema.dialect == "sqlite":
-            return _Plan(update, upsert)
+            return _Plan(update, fallback=upsert)
         # One statement does both, so that the rows share a round trip.
         insert_if_new = f"{insert_into} SELECT {marks} WHERE NOT EXISTS (TABLE palm_old) {on_conflict}"
-        combined = _Statement(f"WITH palm_old AS ({update.sql}) {insert_if_new}", [*update.columns, *names])
-        return _Plan(update=None, insert=combined)
+        combined = _Template(f"WITH palm_old AS ({update.sql}) {insert_if_new}", [*update.columns, *names])
+        return _Plan(combined)
 
     def _conflict_clause(self, changed: list[str]) -> str:
         if not self._key:
@@ -108,17 +132,17 @@ class RowWriter:
         action = f"UPDATE SET {assignments}" if changed else "NOTHING"
         return f"ON CONFLICT ({', '.join(map(quoted, self._key))}) DO {action}"
 
-    def _update(self, changed: list[str], matched: list[str]) -> _Statement:
+    def _update(self, changed: list[str], matched: list[str]) -> _Template:
         """Build a statement that updates a row, and returns one if it exists."""
         where = " AND ".join(f"{quoted(name)} = ?" for name in matched)
         if not changed:
-            return _Statement(f"SELECT 1 FROM {self._table} WHERE {where}", matched)
+            return _Template(f"SELECT 1 FROM {self._table} WHERE {where}", matched)
         assignments = ", ".join(f"{quoted(name)} = ?" for name in changed)
-        return _Statement(f"UPDATE {self._table} SET {assignments} WHERE {where} RETURNING 1", [*changed, *matched])
+        return _Template(f"UPDATE {self._table} SET {assignments} WHERE {where} RETURNING 1", [*changed, *matched])
 
-    def _missing_row_error(self, row: Cells) -> ResultRejected:
-        identity = next(name for name in row if self._schema.columns[name].is_identity)
-        return ResultRejected(
+    def _missing_row_error(self, row: Cells, identity: str) -> ResultRejected:
+        error = ResultRejected(
             f"the table {self._schema.name!r} has no row with this key and {identity!r} = {row[identity]}, "
             "and a new row cannot set that column, which is GENERATED ALWAYS AS IDENTITY"
         )
+        return with_suspect(error, self._indexes[id(row)])

@@ -5,16 +5,15 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Mapping, NamedTuple
+from typing import Any, Mapping, NamedTuple, Sequence
 
 from palm.connectors.sql.database import quoted
 from palm.errors import JournalError
-from palm.ports.journal import Dialect, Transaction
+from palm.ports.journal import Dialect, Row, Statement, Transaction
 
 MAX_PARAMETERS = 512
 
-_UNIQUE_INDEXES = {
+UNIQUE_INDEXES = {
     "sqlite": """SELECT list.name, part.name, '"' || replace(part.coll, '"', '""') || '"', '=',
             upper(part.coll) = 'BINARY'
         FROM pragma_index_list(?) AS list, pragma_index_xinfo(list.name) AS part
@@ -53,15 +52,28 @@ class _IndexColumn(NamedTuple):
 
 
 class StoredKeys:
-    """Looks up keys in one table, within a transaction. `key_types` has the SQL type of each column of the key."""
+    """Looks up keys in one table, within a transaction. `key_types` has the SQL type of each column of the key.
 
-    def __init__(self, tx: Transaction, dialect: Dialect, name: str, sql_name: str, key_types: Mapping[str, str]):
+    `index_rows` saves a round trip if the caller has already run `UNIQUE_INDEXES`.
+    """
+
+    def __init__(
+        self,
+        tx: Transaction,
+        dialect: Dialect,
+        name: str,
+        sql_name: str,
+        key_types: Mapping[str, str],
+        index_rows: list[Row] | None = None,
+    ) -> None:
         self._tx = tx
         self._sql_name = sql_name
         self._key = key_types
         self._is_sqlite = is_sqlite = dialect == "sqlite"
+        if index_rows is None:
+            index_rows = tx.execute(UNIQUE_INDEXES[dialect], [name if is_sqlite else sql_name])
         indexes = dict[str, dict[str, _IndexColumn]]()
-        for index, column, *comparison in tx.execute(_UNIQUE_INDEXES[dialect], [name if is_sqlite else sql_name]):
+        for index, column, *comparison in index_rows:
             indexes.setdefault(index, {})[column] = _IndexColumn(*comparison)
         # SQLite lists no index for an INTEGER PRIMARY KEY. Of several indexes, the least strict decides.
         candidates = [index for index in indexes.values() if index.keys() == key_types.keys()]
@@ -85,37 +97,42 @@ class StoredKeys:
     def find(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
         """Return the stored key for each of the rows that the table has. A key of several columns is a tuple.
 
-        It finds none if the role may not name the index's operator, which an upsert can use all the same.
+        It finds none if the role may not name the index's operator, which an upsert can use all the same. It also
+        finds none if a key is invalid, because only the write can tell which one that is.
         """
+        groups = list(self._groups(list(rows)))
+        queries = [
+            (self._select(len(group)), [rows[index][name] for index in group for name in self._key]) for group in groups
+        ]
         if self._is_sqlite or not rows:
-            return self._select_all(rows)
-        found = {}
-        with self._savepoint(tolerated="refused"):
-            found = self._select_all(rows)
-        return found
+            answers = self._tx.execute_batch(queries)
+        else:
+            answers = self._try_batch(queries, tolerated=("refused", "data"))
+        return {
+            group[number]: _as_key(key)
+            for group, answer in zip(groups, answers, strict=False)
+            for number, *key in answer
+        }
 
-    @contextmanager
-    def _savepoint(self, *, tolerated: str) -> Iterator[None]:
-        """Roll the block back and continue, if it fails with a `JournalError` whose reason is `tolerated`."""
-        self._tx.execute("SAVEPOINT palm_keys")
+    def _try_batch(self, statements: list[Statement], *, tolerated: tuple[str, ...]) -> list[list[Row]]:
+        """Run the statements. If one fails for a `tolerated` reason, undo all of them and return an empty list."""
+        self._tx.defer("SAVEPOINT palm_keys")
         try:
-            yield
+            answers = self._tx.execute_batch(statements)
         except JournalError as error:
-            if error.reason != tolerated:
+            if error.reason not in tolerated or error.statement_index is None:
                 raise
-            self._tx.execute("ROLLBACK TO palm_keys")
-        self._tx.execute("RELEASE palm_keys")
+            answers = []
+            self._tx.defer("ROLLBACK TO palm_keys")
+        self._tx.defer("RELEASE palm_keys")
+        return answers
 
-    def _select_all(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
-        found, indexes = {}, list(rows)
+    def _groups(self, indexes: list[int]) -> Iterator[list[int]]:
         while indexes:
             # Database drivers cache each distinct statement, so use only a few sizes.
             size = min(MAX_PARAMETERS // len(self._key), 1 << len(indexes).bit_length() - 1)
-            group, indexes = indexes[:size], indexes[size:]
-            parameters = [rows[index][name] for index in group for name in self._key]
-            for number, *key in self._tx.execute(self._select(size), parameters):
-                found[group[number]] = key[0] if len(key) == 1 else tuple(key)
-        return found
+            yield indexes[:size]
+            indexes = indexes[size:]
 
     def _select(self, size: int) -> str:
         """Return the query for `size` keys."""
@@ -139,20 +156,26 @@ class StoredKeys:
 
     def find_by_writing(self, rows: Mapping[int, Mapping[str, Any]]) -> dict[int, Any]:
         """Like `find`, for rows that it misses, as after a trigger. It upserts them, so the caller must roll back."""
-        found = {}
-        for index, row in rows.items():
-            values = [quoted(name) for name in row if name not in self._key]
-            if not values:  # such a row overwrites nothing
-                continue
-            upsert = (
-                f"INSERT INTO {self._sql_name} AS stored ({', '.join(map(quoted, row))}) "
-                f"VALUES ({', '.join('?' * len(row))}) ON CONFLICT ({', '.join(map(quoted, self._key))}) "
-                f"DO UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in values)} RETURNING {self._stored}"
-            )
-            with self._savepoint(tolerated="data"):  # the row may depend on another, so only its write can fail it
-                for key in self._tx.execute(upsert, list(row.values())):
-                    found[index] = key[0] if len(key) == 1 else tuple(key)
-        return found
+        # A row that has only its key overwrites nothing.
+        upserts = {index: self._upsert(row) for index, row in rows.items() if len(row) > len(self._key)}
+        answers = self._try_batch(list(upserts.values()), tolerated=("data",))
+        if not answers:  # a row may depend on another, so only its real write can fail it
+            for upsert in upserts.values():
+                answers += self._try_batch([upsert], tolerated=("data",)) or [[]]
+        return {index: _as_key(key) for index, answer in zip(upserts, answers, strict=True) for key in answer}
+
+    def _upsert(self, row: Mapping[str, Any]) -> Statement:
+        values = [quoted(name) for name in row if name not in self._key]
+        sql = (
+            f"INSERT INTO {self._sql_name} AS stored ({', '.join(map(quoted, row))}) "
+            f"VALUES ({', '.join('?' * len(row))}) ON CONFLICT ({', '.join(map(quoted, self._key))}) "
+            f"DO UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in values)} RETURNING {self._stored}"
+        )
+        return sql, list(row.values())
+
+
+def _as_key(values: Sequence[Any]) -> Any:
+    return values[0] if len(values) == 1 else tuple(values)
 
 
 def _is_plain(index: Mapping[str, _IndexColumn]) -> bool:

@@ -19,6 +19,7 @@ from palm.connectors.sql.table_rows import TableRows
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
 from palm.named_jobs.connector import Connector, JobContext, Output
+from palm.named_jobs.isolation import SentRows, suspect_of, trace_deferred_violation
 from palm.named_jobs.job_journal import CommitsLost
 from palm.named_jobs.row_values import decode_result, typed_result
 from palm.payloads.declared import StringForm
@@ -72,6 +73,9 @@ class Table(Connector):
 
     __module__ = "palm"  # the name in pickles, which every release can import
 
+    _sent_rows: SentRows | None = None
+    """The last write to PostgreSQL, which `trace_deferred_violation` repeats."""
+
     def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
         if not isinstance(name, str) or not name or "\0" in name or "://" in name:
             raise BadRequest("the first argument of Table must be a table's name; pass the database as url=")
@@ -117,6 +121,7 @@ class Table(Connector):
 
     def close(self) -> None:
         """Internal: close the database connection."""
+        self._sent_rows = None
         if self._database is not None:
             self._database.close()
 
@@ -132,7 +137,7 @@ class Table(Connector):
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
         assert self._database is not None and self._job is not None, "write_in writes to the journal's database"
-        with self._translating_errors(), self._database.transaction() as tx:
+        with self._translating_errors(), self._tracing_violations(self._database), self._database.transaction() as tx:
             order = self._insert(tx, output, journal_tx=None)
             # The rows are locked now, so a process that takes the job over after this check writes after this one.
             if self._job.check_owner is not None:
@@ -160,18 +165,33 @@ class Table(Connector):
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
 
+    @contextmanager
+    def _tracing_violations(self, database: UserDatabase) -> Iterator[None]:
+        try:
+            yield
+        except JournalError as error:
+            has_several_rows = self._sent_rows is not None and len(self._sent_rows.statements) > 1
+            if error.reason == "data" and has_several_rows and suspect_of(error) is None:
+                with database.transaction() as tx:
+                    trace_deferred_violation(tx, [self], error)
+            raise
+
     def _insert(self, tx: Transaction, output: Output, *, journal_tx: Transaction | None) -> RowOrder:
         """Write the rows, and return their order, which the caller must save."""
         assert self._job is not None, "open() must be called first"
-        if self._dialect == "postgresql":
+        self._sent_rows = None
+        is_postgres = self._dialect == "postgresql"
+        if is_postgres:
             # Otherwise an array's NULL may be read as text, and a float rounded when its column is widened.
-            tx.execute("SELECT set_config('array_nulls', 'on', true), set_config('extra_float_digits', '3', true)")
+            tx.defer("SELECT set_config('array_nulls', 'on', true), set_config('extra_float_digits', '3', true)")
         may_repeat = journal_tx is None
-        schema = TableSchema(tx, self._name, self._dialect)
+        schema = TableSchema(tx, self._name, self._dialect, with_indexes=may_repeat or bool(self._key))
         rows = self._fit_to_table(self._job, output, schema, needs_id=may_repeat and not self._key)
         key = self._upsert_key(schema, rows.typed) if may_repeat or self._key else []
         cells = rows.to_cells(key)
-        writer = RowWriter(tx, schema, key)
+        writer = RowWriter(tx, schema, key, cells, checks_deferred=is_postgres and journal_tx is None)
+        if is_postgres:
+            self._sent_rows = writer.sent
         order = RowOrder(self._job, self.describe())
         sequences = output.ranks or output.sequences
 
@@ -181,7 +201,7 @@ class Table(Connector):
         if writer.updates_rows and sequences:
             order.add_spellings(_write_with_stored_keys(tx, schema, key, cells, write_in_order))
         else:
-            writer.write([(row, {}) for row in cells])
+            writer.write([(row, ()) for row in cells])
         return order
 
     def _fit_to_table(self, job: JobContext, output: Output, schema: TableSchema, *, needs_id: bool) -> TableRows:
@@ -225,7 +245,7 @@ def _write_with_stored_keys(
 ) -> dict[int, Any]:
     """Call `write` with the table's spellings of the rows' keys, by row index. Returns those of the new keys."""
     key_types = {name: schema.columns[name].base_type for name in key}
-    stored_keys = StoredKeys(tx, schema.dialect, schema.name, schema.sql_name, key_types)
+    stored_keys = StoredKeys(tx, schema.dialect, schema.name, schema.sql_name, key_types, schema.unique_indexes)
     doubtful = stored_keys.select_doubtful(rows)
     existing = stored_keys.find(doubtful)
     new = {index: row for index, row in doubtful.items() if index not in existing}
@@ -233,16 +253,16 @@ def _write_with_stored_keys(
         write(existing)
         return stored_keys.find(new)
 
-    tx.execute("SAVEPOINT palm_rows")
+    tx.defer("SAVEPOINT palm_rows")
     write(existing)
     created = stored_keys.find(new)
     if missed := {index: row for index, row in new.items() if index not in created}:
         # A trigger may have changed these keys, so that their rows have replaced newer ones.
-        tx.execute("ROLLBACK TO palm_rows")
+        tx.defer("ROLLBACK TO palm_rows")
         changed = stored_keys.find_by_writing(missed)
-        tx.execute("ROLLBACK TO palm_rows")
+        tx.defer("ROLLBACK TO palm_rows")
         write(existing | changed)
-    tx.execute("RELEASE palm_rows")
+    tx.defer("RELEASE palm_rows")
     return created
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Sequence
+from functools import cache
+from itertools import repeat
+from typing import Any, Callable, Iterable, Sequence
 
 from palm.connectors.files.writers import foreign_columns
 from palm.connectors.row_order import Cells
 from palm.connectors.sql.column_mapping import for_postgres, for_sqlite, in_json_form
-from palm.connectors.sql.table_schema import ID_COLUMN, Column, TableSchema
+from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import ResultRejected
+from palm.named_jobs.isolation import with_suspect
 from palm.named_jobs.row_values import as_text
 from palm.payloads.column_types import ColumnType
 
@@ -22,14 +25,14 @@ class TableRows:
 
     def __init__(self, schema: TableSchema, raw: list[Any], typed: list[Any], types: ColumnType) -> None:
         self._schema = schema
-        self._raw = list(map(self._as_row, raw))
-        self.typed = list(map(self._as_row, typed))
+        self._raw = _map_results(self._as_row, raw)
+        self.typed = _map_results(self._as_row, typed)
         self.types = _types_by_column(types, schema.result_columns)
         self._hints = self.types if isinstance(self.types, dict) else {}
         json_fields = {field for field, hint in self._hints.items() if hint == "json"}
         self._recoded_fields = json_fields.union(foreign_columns(self.types))
         self._convert = for_sqlite if schema.dialect == "sqlite" else for_postgres
-        self._columns_by_field: dict[str, Column] = {}
+        self._column_for = cache(schema.column_for)
 
     def add_ids(self, ids: Sequence[str], job_token: str) -> None:
         """Fill `ID_COLUMN`. A source's own ids are unique only within one job, and several jobs may share the table."""
@@ -38,9 +41,7 @@ class TableRows:
 
     def to_cells(self, key: list[str]) -> list[Cells]:
         """Convert each row to the parameters of its statement, by column name."""
-        fields = {field for row in self.typed for field in row}
-        self._columns_by_field = {field: self._schema.column_for(field) for field in fields}
-        return [self._convert_row(raw_row, row, key) for raw_row, row in zip(self._raw, self.typed, strict=True)]
+        return _map_results(self._convert_row, self._raw, self.typed, repeat(key))
 
     def _as_row(self, result: Any) -> dict[str, Any]:
         if isinstance(result, dict) and result:
@@ -61,7 +62,7 @@ class TableRows:
         table = self._schema.name
         cells = {}
         for field, raw in raw_row.items():
-            column = self._columns_by_field[field]
+            column = self._column_for(field)
             value = row[field]
             sql_type = column.type_for(value, self._hints.get(field))
             if field in self._recoded_fields:
@@ -79,6 +80,18 @@ class TableRows:
             if cells.get(name) is None:  # repeating the upsert would insert the row twice
                 raise ResultRejected(f"the result has no value for {name!r}, the key of the table {table!r}")
         return cells
+
+
+def _map_results(convert: Callable[..., dict[str, Any]], *arguments: Iterable[Any]) -> list[dict[str, Any]]:
+    """Like `map`, but a rejection names its result as the suspect."""
+    rows = []
+    try:
+        for row in map(convert, *arguments):
+            rows.append(row)
+    except ResultRejected as error:
+        with_suspect(error, len(rows))
+        raise
+    return rows
 
 
 def _types_by_column(types: ColumnType, names: list[str]) -> ColumnType:

@@ -6,10 +6,11 @@ from typing import Any, NamedTuple, Sequence
 
 from palm.connectors.sql.column_mapping import postgres_type_for, sqlite_type_for
 from palm.connectors.sql.database import base_type_sql, name_problem, quoted
+from palm.connectors.sql.stored_keys import UNIQUE_INDEXES
 from palm.errors import ResultRejected, did_you_mean
 from palm.named_jobs.row_values import fits_float
 from palm.payloads.column_types import ColumnType
-from palm.ports.journal import Dialect, Transaction
+from palm.ports.journal import Dialect, Row, Transaction
 
 ID_COLUMN = "palm_id"
 INFERRED = "PALM inferred this type from the first results, and may widen it"
@@ -53,15 +54,19 @@ class TableSchema:
     Attributes:
         sql_name: The table's name, quoted for use in a statement.
         columns: The columns by name, in the table's order. It is empty if the table does not exist.
+        unique_indexes: The rows of the query `UNIQUE_INDEXES`, or None if they have not been read for these columns.
     """
 
-    def __init__(self, tx: Transaction, name: str, dialect: Dialect) -> None:
+    def __init__(self, tx: Transaction, name: str, dialect: Dialect, *, with_indexes: bool = False) -> None:
         self._tx = tx
         self.name = name
         self.dialect = dialect
         name_parts = name.split(".", 1) if dialect == "postgresql" else [name]
         self.sql_name = ".".join(map(quoted, name_parts))
-        self.columns = self._load_columns()
+        self._with_indexes = with_indexes
+        self.columns: dict[str, Column] = {}
+        self.unique_indexes: list[Row] | None = None
+        self._load()
 
     @property
     def primary_key(self) -> list[str]:
@@ -107,11 +112,11 @@ class TableSchema:
             definitions.append(f"UNIQUE ({key_columns})")
 
         if self.dialect == "postgresql":  # concurrent CREATE statements would fail despite IF NOT EXISTS
-            self._tx.execute("SELECT pg_advisory_xact_lock(hashtext(?))", [self.name])
+            self._tx.defer("SELECT pg_advisory_xact_lock(hashtext(?))", [self.name])
         self._tx.execute(f"CREATE TABLE IF NOT EXISTS {self.sql_name} ({', '.join(definitions)})")
         if self.dialect == "postgresql":
             self._mark_inferred(values_by_column)
-        self.columns = self._load_columns()
+        self._load()
 
     def widen(self, rows: list[dict[str, Any]], types: ColumnType) -> None:
         """Change an inferred column type if the column has no values yet, or if a number needs a wider type."""
@@ -125,11 +130,16 @@ class TableSchema:
                 conversion = f"{quoted(name)}::text::{new_type}"
                 self._tx.execute(f"ALTER TABLE {self.sql_name} ALTER {quoted(name)} TYPE {new_type} USING {conversion}")
                 self.columns[name] = column._replace(type=new_type, base_type=new_type)
+                self.unique_indexes = None
 
-    def _load_columns(self) -> dict[str, Column]:
+    def _load(self) -> None:
         name = self.name if self.dialect == "sqlite" else self.sql_name
-        columns = map(Column._make, self._tx.execute(_COLUMNS[self.dialect], [name]))
-        return {column.name: column for column in columns}
+        query = (_COLUMNS[self.dialect], [name])
+        if self._with_indexes:
+            rows, self.unique_indexes = self._tx.execute_batch([query, (UNIQUE_INDEXES[self.dialect], [name])])
+        else:
+            rows = self._tx.execute(*query)
+        self.columns = {column.name: column for column in map(Column._make, rows)}
 
     def _group_by_column(self, rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
         """Return the values of each new column. Fields that differ only in case share the first one's column."""
@@ -149,10 +159,11 @@ class TableSchema:
             raise ResultRejected(f"the field {problem}: rename it")
 
     def _mark_inferred(self, values_by_column: dict[str, list[Any]]) -> None:
-        for name, column in self._load_columns().items():
+        self._load()
+        for name, column in self.columns.items():
             has_only_nulls = name in values_by_column and all(value is None for value in values_by_column[name])
             if has_only_nulls or column.type in _NUMBER_TYPES[:-1]:
-                self._tx.execute(f"COMMENT ON COLUMN {self.sql_name}.{quoted(name)} IS '{INFERRED}'")
+                self._tx.defer(f"COMMENT ON COLUMN {self.sql_name}.{quoted(name)} IS '{INFERRED}'")
 
     def _widened_type(self, column: Column, values: list[Any], hint: ColumnType) -> str:
         """Return the type that an inferred column should have for these values, which may be its present one."""
