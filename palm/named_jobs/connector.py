@@ -276,3 +276,8 @@ class FileConnector(Connector):
     def writes_rows(self) -> bool:
         """Whether this is an open sink that writes the rows of a table, rather than its bytes."""
         return False
+
+    @property
+    def _palm_uploads_each_result(self) -> bool:
+        """Whether this is an open sink that uploads the results of one write at once, each as its own object."""
+        return False

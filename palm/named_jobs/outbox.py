@@ -10,7 +10,7 @@ from typing import Iterator
 import msgspec
 
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import JobContext, Output, Sink
+from palm.named_jobs.connector import FileConnector, JobContext, Output, Sink
 from palm.named_jobs.isolation import write_isolating_rejections
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.job_journal import START_RETRY_S, JobJournal
@@ -35,6 +35,9 @@ MAX_TABLE_OUTPUT_BYTES = 32 << 20
 """The size limit for tables that go to files. A write waits for up to two commits before it begins, so it must cover
 several to keep up.
 """
+
+MAX_UPLOAD_OUTPUT_BYTES = 16 << 20
+"""The size limit for results that each become an object in a bucket. Only the uploads of one write overlap."""
 
 _unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
 
@@ -155,6 +158,8 @@ class OutboxWriter:
         max_bytes = MAX_OUTPUT_BYTES
         if writes_tables_as_rows(self._traits.types, [self._sink]):
             max_bytes = MAX_TABLE_OUTPUT_BYTES
+        elif isinstance(self._sink, FileConnector) and self._sink._palm_uploads_each_result:
+            max_bytes = MAX_UPLOAD_OUTPUT_BYTES
         last_commit, total = written_commit, 0
         for number, size in rows:
             if total < max_bytes:

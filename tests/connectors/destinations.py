@@ -112,7 +112,7 @@ class Folders(Destination):
 
     OLD = b"the output of another job\n"
 
-    def __init__(self, rng: Random, root: Path) -> None:
+    def __init__(self, rng: Random, root: Path | str) -> None:
         super().__init__(rng)
         self.layout = rng.choice(["one", "one", "one", "outputs", "results"])
         self.format = "bin" if self.layout == "results" else rng.choice(["jsonl", "csv", "csv", "tsv", "parquet"])

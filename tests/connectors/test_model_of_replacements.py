@@ -28,6 +28,7 @@ from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext, Output
 from tests.connectors.test_failing_requests import client, running_store, s3  # noqa: F401  # fixtures
 from tests.connectors.test_model_of_sinks import Killed, Process
+from tests.direct.buckets import ROOT, object_store
 from tests.support.examples import ALL
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -130,8 +131,23 @@ def new_folder(root: object, *, is_partitioned: bool = True) -> Folder:
 def test_a_crash_at_any_step_is_repaired_by_the_next_run(
     process, tmp_path, is_local, is_partitioned, is_direct
 ) -> None:
+    crash_at_each_step(process, tmp_path if is_local else "memory://replaced", is_partitioned, is_direct)
+
+
+@pytest.mark.parametrize(
+    ("is_s3", "missing_error", "is_direct"),
+    [(True, FileNotFoundError, False), (True, PermissionError, True), (False, PermissionError, False)],
+)
+def test_a_crash_at_any_request_to_a_bucket_is_repaired(process, is_s3, missing_error, is_direct) -> None:
+    with object_store() as store:
+        store.is_s3, store.missing_error = is_s3, missing_error
+        process.connect(store, Random(is_direct))
+        crash_at_each_step(process, ROOT, True, is_direct)
+
+
+def crash_at_each_step(process: Process, root: object, is_partitioned: bool, is_direct: bool) -> None:
     for steps in count():
-        folder = new_folder(tmp_path if is_local else "memory://replaced", is_partitioned=is_partitioned)
+        folder = new_folder(root, is_partitioned=is_partitioned)
         old = Job(process, folder).run([0, 1, 2]).rows
         job = Job(process, folder, is_direct=is_direct)
         job.open()

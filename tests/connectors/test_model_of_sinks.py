@@ -20,6 +20,7 @@ import pytest
 
 from palm import JobTakenOver, JournalError
 from palm.connectors.files.formats import line_batches, writers
+from palm.connectors.files.storage import upload_buffer
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.sql import stored_keys
 from palm.errors import ResultRejected
@@ -29,6 +30,7 @@ from palm.named_jobs.records import pack, result_ids
 from palm.named_jobs.streams import tables
 from tests.connectors.destinations import Destination, Folders, Records, Result, Tables
 from tests.connectors.topics import Topics
+from tests.direct.buckets import ROOT, Store, object_store
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
@@ -49,6 +51,14 @@ class Process:
         patch.setattr(os, "fsync", lambda descriptor: None)
         for owner, name in (Location, "rename_without_sync"), (os, "remove"):
             patch.setattr(owner, name, self._as_step(getattr(owner, name)))
+
+    def connect(self, store: Store, rng: Random) -> None:
+        """Make each request a step. The delays are real, and just long enough to reorder and throttle the requests."""
+        delays = Random(rng.random())
+        store.delay_s = lambda: delays.uniform(0.00001, 0.0003)
+        store.max_at_once = rng.choice([2, 32])
+        store.retries = 40
+        store.on_request = lambda request: self.take_step()
 
     def _as_step(self, function: Callable) -> Callable:
         def step(*arguments: Any) -> None:
@@ -191,7 +201,9 @@ def create_job(journal: Any, messages: list[list[Result]], encode: Callable[[Res
     return JobContext(token, token, journal, is_sink=True, id=id)
 
 
-def check_job(rng: Random, journal: Any, new_destination: Callable[[], Destination]) -> None:
+def check_job(
+    rng: Random, journal: Any, new_destination: Callable[[], Destination], store: Store | None = None
+) -> None:
     destinations = [new_destination(), new_destination()]
     messages = generate_messages(rng, all(one.has_partial_rows for one in destinations))
     context = create_job(journal, messages, destinations[0].encode)
@@ -201,6 +213,8 @@ def check_job(rng: Random, journal: Any, new_destination: Callable[[], Destinati
         patch.setattr(line_batches, "_BATCH_BYTES", rng.choice([50, 1000]))
         patch.setattr(writers, "_SAMPLE_BATCHES", 1)
         process = Process(journal, patch)
+        if store is not None:
+            process.connect(store, rng)
         for job in [Job(rng, process, context, destination) for destination in destinations]:
             waiting = rng.sample(messages, len(messages))
             while waiting:
@@ -229,6 +243,19 @@ def test_files(journal: Any, tmp_path: Path) -> None:
     def check(seed: int) -> None:
         rng = Random(seed)
         check_job(rng, journal, lambda: Folders(rng, tmp_path))
+
+    check()
+
+
+@pytest.mark.reaches("a crash", "a result is rejected", "a file is merged again")
+def test_files_in_a_bucket(journal: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    @random_examples(12)
+    def check(seed: int) -> None:
+        rng = Random(seed)
+        monkeypatch.setattr(upload_buffer, "MAX_BUFFER_BYTES", rng.choice([40, 1 << 20]))
+        with object_store() as store:
+            store.vary_server(rng)
+            check_job(rng, journal, lambda: Folders(rng, ROOT), store)
 
     check()
 

@@ -54,10 +54,15 @@ class Bucket:
         return job.output
 
     def run_until(self, method: str, *arguments: str) -> None:
-        """Kill the job when it asks for the second time to change a visible file with this HTTP method."""
+        """Kill the job when it asks for the second time to change a visible file with this HTTP method.
+
+        Bulk deletes are refused meanwhile, so that the job can be killed between two deletions.
+        """
         requests = []
 
         def refusal(request):
+            if "delete" in request.args:
+                return 403
             if request.method == method and "/lake/name" in request.path:
                 requests.append(request)
             if request in requests[1:]:

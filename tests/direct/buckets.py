@@ -27,6 +27,12 @@ class ConnectionLost(Exception):
     """Not an OSError, like those of botocore and aiohttp."""
 
 
+class Archived(Exception):
+    """Like botocore's ClientError."""
+
+    response = {"Error": {"Code": "InvalidObjectState"}}
+
+
 @dataclass
 class Request:
     """`operation` is list, head, read, write, copy or delete. `process` is empty outside the simulator."""
@@ -63,6 +69,17 @@ class Store:
     max_at_once: float = float("inf")
     """Further requests of a process are throttled. They are retried with a backoff, as in s3fs, and then fail."""
     retries: int = 25
+    is_s3: bool = True
+    """Whether the filesystem also takes S3's own requests, as s3fs does."""
+    has_bulk_delete: bool = True
+    max_copy_bytes: float = float("inf")
+    """The largest object that one `copy_object` request takes."""
+    page_keys: int = 1000
+    missing_error: type[OSError] = FileNotFoundError
+    """S3 answers with PermissionError unless the credentials may list the whole bucket."""
+    archived: dict[str, str] = field(default_factory=dict)
+    """The storage class of each path that cannot be read."""
+    undeletable: set[str] = field(default_factory=set)
     requests: list[Request] = field(default_factory=list)
     in_flight: list[Request] = field(default_factory=list)
     most_at_once: int = 0
@@ -72,6 +89,14 @@ class Store:
         delays, mean_s = Random(rng.random()), rng.choice([0.001, 0.015, 0.05])
         self.delay_s = lambda: delays.expovariate(1 / mean_s)
         self.max_at_once = rng.choice([3, 8, float("inf")])
+
+    def vary_server(self, rng: Random) -> None:
+        """Choose among the ways in which servers and credentials differ."""
+        self.is_s3 = rng.random() < 0.8
+        self.has_bulk_delete = rng.random() < 0.7
+        self.max_copy_bytes = rng.choice([10, float("inf"), float("inf")])
+        self.page_keys = rng.choice([2, 1000])
+        self.missing_error = rng.choice([FileNotFoundError, PermissionError])
 
     def select(self, operation: str = "", prefix: str = "") -> list[Request]:
         """Return the requests of one kind, or of all, for the names that begin with `prefix`."""
@@ -136,6 +161,7 @@ def object_store() -> Iterator[Store]:
     class Filesystem(AbstractFileSystem):
         protocol = "abfs"
         config_kwargs = {}
+        req_kw = {}
 
         def __init__(self, **options):
             super().__init__(**options)
@@ -167,11 +193,13 @@ def object_store() -> Iterator[Store]:
                     return (info := self._describe(path, is_folder=False)) | {"ETag": info["ETag"].strip('"')}
                 if path == "shop" or any(name.startswith(f"{path}/") for name in list(store.objects)):
                     return self._describe(path, is_folder=True)
-            raise FileNotFoundError(path)
+            raise store.missing_error(path)
 
         def _content(self, path):
             if path not in store.objects:
-                raise FileNotFoundError(path)
+                raise store.missing_error(path)
+            if path in store.archived:
+                raise PermissionError("not valid for the object's storage class") from Archived()
             return store.objects[path]
 
         def _describe(self, path, *, is_folder):
@@ -200,7 +228,54 @@ def object_store() -> Iterator[Store]:
 
         def rm_file(self, path):
             with self.request("delete", path):
-                store.objects.pop(path, None)
+                if not self._delete(path):
+                    raise PermissionError(f"{path} may not be deleted")
+
+        def _delete(self, path):
+            if path in store.undeletable:
+                return False
+            return store.objects.pop(path, None) is not None or store.missing_error is FileNotFoundError
+
+        def split_path(self, path):
+            return "shop", path.removeprefix("shop/"), None
+
+        @property
+        def call_s3(self):
+            if not store.is_s3:
+                raise AttributeError("call_s3")
+            return lambda method, **request: getattr(self, f"_s3_{method}")(request)
+
+        def _s3_copy_object(self, request):
+            with self.request("copy", request["Key"]):
+                content = self._content(f"shop/{request['CopySource']['Key']}")
+                if len(content) > store.max_copy_bytes:
+                    raise OSError(errno.EINVAL, "the source is too large")
+                store.objects[f"shop/{request['Key']}"] = content
+
+        def _s3_delete_objects(self, request):
+            objects = request["Delete"]["Objects"]
+            with self.request("delete", objects[0]["Key"]):
+                if not store.has_bulk_delete or len(objects) > 1000:
+                    raise OSError(errno.ENOSYS, "NotImplemented")
+                return {"Deleted": [each for each in objects if self._delete(f"shop/{each['Key']}")]}
+
+        def _s3_list_objects_v2(self, request):
+            prefix = request["Prefix"]
+            with self.request("list", prefix):
+                keys = {path.removeprefix("shop/") for path in list(store.objects) if path.startswith(f"shop/{prefix}")}
+            folders = set()
+            if "Delimiter" in request:
+                folders = {key[: key.index("/", len(prefix)) + 1] for key in keys if "/" in key[len(prefix) :]}
+                keys = {key for key in keys if "/" not in key[len(prefix) :]}
+            names = sorted(name for name in keys | folders if name > request.get("ContinuationToken", ""))
+            page = names[: store.page_keys]
+            classes = {key: store.archived.get(f"shop/{key}", "STANDARD") for key in page if key in keys}
+            return {
+                "Contents": [{"Key": key, "StorageClass": name} for key, name in classes.items()],
+                "CommonPrefixes": [{"Prefix": name} for name in page if name in folders],
+                "IsTruncated": page != names,
+                "NextContinuationToken": page and page[-1],
+            }
 
     fsspec.register_implementation("abfs", Filesystem, clobber=True)
     try:

@@ -114,7 +114,7 @@ class Files(FileConnector):
     finished run, and `palm job` lists only the failures since then, and exits with 1 only for those.
 
     **Replacing.** With `replace=True`, the new files wait in a hidden directory until the job has finished. They are
-    then published, and the old ones deleted. Readers can see both versions for that moment, and after a crash until the
+    then published, and the old ones deleted. Readers can see both versions in between, and after a crash until the
     next run. With `partition_by`, only the partitions that the job wrote are replaced, each as a whole. A job with some
     failed rows still replaces. The old output stays if the job is stopped, has read nothing, or has failures and no
     results. A job that filters out all of its rows empties a folder without partitions, with a warning.
@@ -273,6 +273,10 @@ class Files(FileConnector):
     def replaces_folder(self) -> bool:
         """Internal: whether this sink deletes the files of earlier jobs when its job finishes."""
         return self._palm_write_options.replace and not self.is_one_file
+
+    @property
+    def _palm_uploads_each_result(self) -> bool:
+        return self._sink is not None and self._sink.uploads_each_result
 
     @property
     def writes_rows(self) -> bool:

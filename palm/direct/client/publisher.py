@@ -78,9 +78,10 @@ class Publisher:
 
     def _check_present(self, opened: _OpenSink, names: list[str]) -> None:
         outside = [name for name in names if os.path.basename(name) != name]
-        if missing := outside or opened.sink.find_missing(names):
+        missing = outside[0] if outside else opened.sink.find_missing(names)
+        if missing is not None:
             self._journal.transact(self._journal.check_owner, read_only=True)  # a new owner may have finished the job
-            raise ConnectorError(f"a worker's file {missing[0]!r:.80} is missing from {opened.files}")
+            raise ConnectorError(f"a worker's file {missing!r:.80} is missing from {opened.files}")
 
     def _accepts_schema(self, file: WrittenFile) -> bool:
         opened = self._sinks[file.sink]

@@ -53,6 +53,10 @@ class PartitionBuffer:
     def is_full(self) -> bool:
         return self._file_bytes >= self._max_bytes or len(self._places) >= MAX_PARTITIONS
 
+    @property
+    def size_bytes(self) -> int:
+        return self._file_bytes + self._memory_bytes
+
     def add_lines(self, lines: PartitionedLines) -> None:
         for partition, group in lines.groups().items():
             self._lines[partition].append(group)

@@ -6,7 +6,6 @@ Every file has a name of its own attempt, with a suffix that no reader's glob ma
 from __future__ import annotations
 
 import io
-import os
 import re
 from functools import partial
 from operator import methodcaller
@@ -16,13 +15,12 @@ from palm.connectors.files.formats.csv_writer import CsvWriter
 from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
-from palm.connectors.files.sink.file_sink import OPENED_MARKER
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.partitioning import Partitioner, hints_without
-from palm.connectors.files.storage.concurrency import for_each
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles
+from palm.direct.worker.attempt_files import AttemptFiles, NewFile
 from palm.direct.worker.flat_rows import Fields
 from palm.direct.worker.partition_buffer import PartitionBuffer
 from palm.direct.worker.ranges import Rows
@@ -38,6 +36,10 @@ TABLE_FILE_FACTOR = 4
 """How many times as large a file of returned tables is. They are so quick to write that the fixed cost of a file, for
 its encodings, dictionaries and sync, would be a tenth of the job.
 """
+
+LARGE_BUFFER_BYTES = 64 << 20
+LARGE_BUFFER_UPLOADS = 10
+"""How many partitions of a large buffer are uploaded at once. Each upload holds its file in memory."""
 
 _SCRATCH = re.compile(r"\.palm-\w+-\w+")
 _ARROW_TYPES = {bool: "bool", int: "int64", float: "double", str: "string"}
@@ -55,7 +57,7 @@ class SinkFiles:
         if not _SCRATCH.fullmatch(target.scratch):
             raise BadRequest(f"{target.scratch!r:.80} is not the hidden directory of a job")
         allowed.check_name(target.url, self.location, target.scratch)
-        self._check_scratch()
+        self._files = AttemptFiles(self.location, target.scratch)
         self._is_folder = "{id}" in self.location.pattern
         self._is_parquet_folder = self._is_folder and target.format == "parquet"
         self._has_table_files = self._is_parquet_folder and types.returns_tables()
@@ -77,8 +79,8 @@ class SinkFiles:
         """The results of the next files, if the sink has partitions."""
         self._csv_columns: list[str] = []
         self._first_rows: Rows | None = None
-        self._unsynced: list[str] = []
-        """The files that may not be on disk yet. Waiting for each in turn would leave the processor idle."""
+        self._whole_files: list[NewFile] = []
+        """The results that wait to be written together, if each gets a file."""
 
     def begin(self, rows: Rows) -> None:
         """Say which rows the next results come from. A file is named after its first row."""
@@ -88,7 +90,7 @@ class SinkFiles:
     def add(self, output: Output) -> None:
         """Raises ResultRejected, and adds nothing, if a result does not fit."""
         if self.target.format == "whole":
-            self._write_whole_files(output)
+            self._add_whole_files(output)
         elif self.target.format == "parquet" and has_tables(output.payloads):
             self._add_returned_tables(output)
         elif self._is_parquet_folder:
@@ -124,6 +126,8 @@ class SinkFiles:
         return True
 
     def flush(self) -> None:
+        self._files.create(self._whole_files)
+        self._whole_files = []
         pieces, buffer = self._pieces, self._buffer
         self._pieces = []
         self._size_bytes = 0
@@ -143,39 +147,28 @@ class SinkFiles:
 
     def write(self, write: Callable[[BinaryIO], object], compress_as: str = "") -> str:
         """Write a new file in the hidden directory, and return its name there."""
-        self._check_scratch()  # a worker that was frozen must not create the directory of a finished job again
-        name = f"{os.urandom(8).hex()}.attempt"
-        path = f"{self.target.scratch}/{name}"
-        with self.location.create(path, compress_as=compress_as) as file:
-            write(file)
-        self.location.start_sync(path)
-        self._unsynced.append(path)
+        name = self._files.new_name()
+        self._files.create([NewFile(name, write, compress_as)])
         return name
 
     def sync(self) -> None:
         """Wait until all files are on disk, as they must be before the answer names them."""
-        for path in self._unsynced:
-            self.location.sync(path)
-        if self._unsynced:
-            self.location.sync(self.target.scratch)
-        self._unsynced = []
-
-    def _write_whole_files(self, output: Output) -> None:
-        pattern = self.location.pattern
-        for id in output.ids:
-            file_name_for(pattern, id)  # rejects an id before any file is written
-        for id, payload in output:
-            name = self.write(methodcaller("write", payload), pattern.replace("{id}", id))
-            self._answer.files.append(WrittenFile(self.index, name, id))
-
-    def _check_scratch(self) -> None:
-        if not self.location.exists(f"{self.target.scratch}/{OPENED_MARKER}"):
-            raise FileNotFoundError(
-                f"the worker does not see the directory that the client has created for {self.location.url}: use a "
-                "disk or bucket that they share"
-            )
+        self._files.sync()
 
     # -- collecting ---------------------------------------------------------------------------------------------------
+
+    def _add_whole_files(self, output: Output) -> None:
+        pattern = self.location.pattern
+        for id in output.ids:
+            file_name_for(pattern, id)  # rejects an id before any file is added
+        for id, payload in output:
+            name = self._files.new_name()
+            self._whole_files.append(NewFile(name, methodcaller("write", payload), pattern.replace("{id}", id)))
+            self._size_bytes += len(payload)
+            self._answer.files.append(WrittenFile(self.index, name, id))
+        # Large results arrive one or two at a time, which would be too few uploads at once.
+        if len(self._whole_files) >= self.location.max_requests or self._size_bytes >= self._file_bytes:
+            self.flush()
 
     def _add_lines(self, lines: bytes, types: ColumnType) -> None:
         if self._partitioner is None:
@@ -247,15 +240,15 @@ class SinkFiles:
 
     def _write_partitions(self, buffer: PartitionBuffer) -> dict[str, str]:
         """Write a file for each partition, and return its name by its partition."""
-
-        def write_partition(partition: str) -> str:
-            read = buffer.read_tables if self._is_parquet_folder else buffer.read_lines
-            return self.write(partial(self._write_records, partial(read, partition)), self.location.pattern)
-
-        partitions = buffer.seal()
-        names = for_each(self.location, write_partition, partitions)
+        read = buffer.read_tables if self._is_parquet_folder else buffer.read_lines
+        files = {}
+        for partition in buffer.seal():
+            write = partial(self._write_records, partial(read, partition))
+            files[partition] = NewFile(self._files.new_name(), write, self.location.pattern)
+        max_at_once = LARGE_BUFFER_UPLOADS if buffer.size_bytes > LARGE_BUFFER_BYTES else self.location.max_requests
+        self._files.create(list(files.values()), max_at_once)
         buffer.close()
-        return dict(zip(partitions, names, strict=True))
+        return {partition: file.name for partition, file in files.items()}
 
     def _write_pieces(self, pieces: list[Any], *, are_tables: bool) -> str:
         if self._has_table_files:

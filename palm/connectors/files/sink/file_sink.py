@@ -27,8 +27,9 @@ from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.merge_progress import MergeProgress
 from palm.connectors.files.sink.record_folder import Attempt, RecordFolder
 from palm.connectors.files.sink.source_end import never_ends
+from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained, split_compression
-from palm.connectors.files.storage.many_files import find_missing, real_paths, rename_all
+from palm.connectors.files.storage.many_files import find_missing, real_paths, remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, PalmError
 from palm.named_jobs.connector import JobContext, Output
@@ -71,6 +72,7 @@ class FileSink:
         self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
         self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
         self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
+        self.uploads_each_result = self.format == "whole" and location.has_buckets
         self.linger_s = 0.0 if self.format == "whole" else LINGER_S
         with self._translate_errors():
             is_special = self._is_single_file and (self.format == "whole" or location.is_special())
@@ -109,9 +111,18 @@ class FileSink:
             # the journal has lost the record of that merge.
             if self._is_single_file and self._has_outputs() and OPENED_MARKER not in location.names_in(self.scratch):
                 self._write_bytes(f"{self.scratch}/append", b"")
-            self._write_bytes(f"{self.scratch}/{OPENED_MARKER}", b"")
+            self._write_marker()
             if self._folder is not None:
                 self._folder.open()
+
+    def _write_marker(self) -> None:
+        marker = f"{self.scratch}/{OPENED_MARKER}"
+        if not self._location.has_buckets:
+            self._write_bytes(marker, b"")
+            return
+        # Credentials that cannot read or delete must fail now, and not between the new files and the old ones.
+        self._write_bytes(f"{marker}.tmp", b"")
+        rename_all(self._location, {f"{marker}.tmp": marker})
 
     def _check_write_options(self) -> None:
         options, url = self._write_options, self._location.url
@@ -134,9 +145,7 @@ class FileSink:
     def write(self, output: Output) -> None:
         with self._translate_errors():
             if self.format == "whole":
-                names = [file_name_for(self._target, id) for id in output.ids]
-                for name, payload in zip(names, output.payloads, strict=True):
-                    self._write_bytes(name, payload)
+                self._write_whole_files(output)
                 return
             if self.format == "parquet" and self._folder is not None:
                 self._warn_of_pairs()
@@ -155,6 +164,11 @@ class FileSink:
                 self._write_bytes(f"{self.scratch}/{output.id}.part", lines)
             else:
                 self._folder.write_text(output, lines, partial(self._write_lines, output.types))
+
+    def _write_whole_files(self, output: Output) -> None:
+        # If an id is repeated, its last result must win, in whatever order the uploads end.
+        contents = {file_name_for(self._target, id): payload for id, payload in output}
+        for_each(self._location, lambda name: self._write_bytes(name, contents[name]), list(contents))
 
     def _write_lines(self, types: ColumnType, name: str, final: str, lines: bytes, columns: Sequence[str]) -> None:
         self._write_file(name, final, [lambda: io.BytesIO(lines)], types, columns=columns)
@@ -203,11 +217,13 @@ class FileSink:
             files = self._folder.written_files(types) if self._folder else None
             return self._folder_schema().adopt(schema, files)
 
-    def find_missing(self, names: Sequence[str]) -> list[str]:
-        """Return those of the workers' files that are not in the hidden directory."""
+    def find_missing(self, names: Sequence[str]) -> str | None:
+        """Return one of the workers' files that is not in the hidden directory, or None."""
         with self._translate_errors():
-            missing = find_missing(self._location, [f"{self.scratch}/{name}" for name in names])
-        return list(map(posixpath.basename, missing))
+            for path in find_missing(self._location, [f"{self.scratch}/{name}" for name in names]):
+                if not self._location.exists(path):  # on some servers, a new object is not listed at once
+                    return posixpath.basename(path)
+        return None
 
     def publish(self, attempts: Sequence[Attempt]) -> None:
         """Move committed files to their places, or make them parts of the single file, unless that has been done."""
@@ -248,7 +264,7 @@ class FileSink:
                 return
             if self._is_single_file:
                 self._merge()
-            self._location.remove_directory(self.scratch)
+            remove_directory(self._location, self.scratch)
 
     def _merge(self) -> None:
         """Merge the new part files into the output file, after any results that this job has already written there.

@@ -13,6 +13,7 @@ from urllib.parse import quote
 from palm.connectors.files.formats.readers import format_of
 from palm.connectors.files.sink.partitioning import escape
 from palm.connectors.files.storage.locations import Location, split_compression
+from palm.connectors.files.storage.s3_requests import list_pages
 from palm.errors import ResultRejected
 
 MAX_NAME_BYTES = 255
@@ -122,7 +123,7 @@ def _with_ids(shape: str) -> re.Pattern[str]:
 
 def _list_names(location: Location, directory: str, prefix: str = "") -> Iterable[str]:
     """Return the names in a directory. Those that do not begin with `prefix` may be left out."""
-    if hasattr(type(location.fs), "call_s3"):
+    if location.is_s3:
         return _list_s3_lazily(location, directory + prefix)
     if not location.is_local:
         return location.names_in(directory.rstrip("/"))
@@ -133,16 +134,9 @@ def _list_names(location: Location, directory: str, prefix: str = "") -> Iterabl
 
 
 def _list_s3_lazily(location: Location, prefix: str) -> Iterator[str]:
-    """fsspec would fetch every page first, which takes a request for each thousand objects."""
-    bucket, _, key = (location.root + prefix).partition("/")
-    request = {"Bucket": bucket, "Prefix": key, "Delimiter": "/", **location.fs.req_kw}
-    while True:
-        page = location.fs.call_s3("list_objects_v2", **request)
+    for page in list_pages(location.fs, location.root + prefix, Delimiter="/"):
         yield from (posixpath.basename(folder["Prefix"][:-1]) for folder in page.get("CommonPrefixes", []))
         yield from (posixpath.basename(file["Key"]) for file in page.get("Contents", []))
-        if not page.get("IsTruncated"):
-            return
-        request["ContinuationToken"] = page["NextContinuationToken"]
 
 
 def _columns_in(directory: str) -> list[str]:

@@ -6,6 +6,7 @@ Readers convert every file to the schema of the first, and may round its numbers
 
 from __future__ import annotations
 
+import io
 import logging
 from contextlib import suppress
 from functools import partial
@@ -16,8 +17,18 @@ import pyarrow.parquet
 from palm.connectors.files.formats.parquet_writer import write_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended
 from palm.connectors.files.storage.concurrency import for_each
-from palm.connectors.files.storage.locations import Location
+from palm.connectors.files.storage.downloads import download
+from palm.connectors.files.storage.first_readable import AllArchived, read_first
+from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.errors import ConnectorError, ResultRejected
+
+_FOOTER_BYTES = 64 << 10
+"""The end of a file that usually holds its schema. pyarrow first reads as much."""
+
+_REWRITE_BYTES = 8 << 20
+"""The total size of the files that are rewritten at once. They are much larger in memory."""
+
+log = logging.getLogger("palm.client")
 
 
 def match_kept_schema(
@@ -31,16 +42,19 @@ def match_kept_schema(
     old = _first_schema(location, list_own()) if of_others is None else of_others
     if old is None:
         return
-    schemas = for_each(location, partial(_schema_of, location), staged)
+    listed = {file.name: file for file in location.matches(f"{scratch}/*")} if location.is_s3 else {}
+    schemas = for_each(location, lambda name: _schema_of(location, name, listed.get(name)), staged)
+    new_schemas: dict[str, Schema] = {}
     old_types = _types_of(old)
     changed: dict[str, None] = {}
     for name, schema in zip(staged, schemas, strict=True):
         shared = pyarrow.schema(field.with_nullable(True) for field in extended(old, schema))
         if _types_of(shared) != _types_of(schema):
-            _rewrite(location, scratch, name, shared)
+            new_schemas[name] = shared
         changed |= {field.name: None for field in shared if old_types.get(field.name) != field.type}
+    _rewrite_all(location, scratch, new_schemas, listed)
     if changed and of_others is not None:  # `FolderSchema` reports how the job's own files differ
-        logging.getLogger("palm.client").warning(
+        log.warning(
             "the other partitions of %s lack the column %s or its type: read the folder with an option that merges "
             "schemas, such as DuckDB's union_by_name",
             location.url,
@@ -49,19 +63,38 @@ def match_kept_schema(
 
 
 def _first_schema(location: Location, names: Sequence[str]) -> Schema | None:
-    for name in names:
-        with suppress(FileNotFoundError):  # a later job has replaced it
-            return _schema_of(location, name)
-    return None
+    try:
+        return read_first(location, partial(_schema_of, location), names)
+    except AllArchived as error:
+        log.warning(
+            "the new files of %s may not have the schema of those that stay, such as %r, because those are archived "
+            "and cannot be read",
+            location.url,
+            str(error),
+        )
+        return None
 
 
-def _schema_of(location: Location, name: str) -> Schema:
+def _schema_of(location: Location, name: str, listed: FileInfo | None = None) -> Schema:
+    if listed is not None and listed.size:
+        with suppress(Exception):  # the footer is larger, the file is compressed, or the error will come again
+            footer = download(location, listed, max(0, listed.size - _FOOTER_BYTES), listed.size)
+            return pyarrow.parquet.read_schema(io.BytesIO(footer))
     with location.open_for_reading(name) as file:
         return pyarrow.parquet.read_schema(file)
 
 
 def _types_of(schema: Schema) -> dict[str, object]:
     return {field.name: field.type for field in schema}
+
+
+def _rewrite_all(location: Location, scratch: str, schemas: dict[str, Schema], listed: dict[str, FileInfo]) -> None:
+    largest_bytes = max((file.size or 1 for file in listed.values()), default=_REWRITE_BYTES)
+
+    def rewrite(name: str) -> None:
+        _rewrite(location, scratch, name, schemas[name])
+
+    for_each(location, rewrite, list(schemas), max_at_once=max(1, _REWRITE_BYTES // largest_bytes))
 
 
 def _rewrite(location: Location, scratch: str, name: str, schema: Schema) -> None:

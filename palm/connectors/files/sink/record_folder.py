@@ -6,6 +6,7 @@ import io
 import logging
 import os
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.result_tables import has_tables
@@ -17,8 +18,9 @@ from palm.connectors.files.sink.replacement import Replacement
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import surely_ends
 from palm.connectors.files.storage.concurrency import for_each
+from palm.connectors.files.storage.first_readable import AllArchived, read_first
 from palm.connectors.files.storage.locations import Location, is_chained, split_compression
-from palm.connectors.files.storage.many_files import rename_all
+from palm.connectors.files.storage.many_files import remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
@@ -67,7 +69,7 @@ class RecordFolder:
                 self._warn_of_later_jobs()
             return
         self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
-        self._location.remove_directory(self._scratch)
+        remove_directory(self._location, self._scratch)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -162,7 +164,7 @@ class RecordFolder:
     def written_files(self, types: ColumnType) -> WrittenFiles:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow
 
-        return WrittenFiles(self._location, self._own_files, self._scratch, types)
+        return WrittenFiles(self._location, cache(self._own_files), self._scratch, types)
 
     def _own_files(self) -> list[str]:
         return [*self._published_files(), *(self._replacement.staged_files() if self._replacement else ())]
@@ -176,23 +178,28 @@ class RecordFolder:
 
             match_kept_schema(self._location, self._scratch, staged, kept, self._published_files)
         elif self._format == "csv" and staged and kept:
-            self._compare_headers(staged[0], kept[0])
+            with suppress(AllArchived):  # readers cannot get their rows either
+                self._compare_headers(staged, kept)
 
-    def _compare_headers(self, new: str, old: str) -> None:
-        from fsspec.core import OpenFile
-
-        location, headers = self._location, []
-        compression = split_compression(location.pattern)[1]  # the name of a staged file does not show it
-        for name in new, old:
-            with suppress(FileNotFoundError), OpenFile(location.fs, location.root + name, "rb", compression) as file:
-                headers.append(file.readline().decode(errors="replace").rstrip())
-        if len(set(headers)) > 1:
+    def _compare_headers(self, staged: list[str], kept: list[str]) -> None:
+        location = self._location
+        headers = [read_first(location, self._read_header, names) for names in (staged, kept)]
+        if None not in headers and headers[0] != headers[1]:
             _LOG.warning(
                 "the new files of %s have the header %.200r, but its other partitions have %.200r: read the folder "
                 "with an option that merges schemas, such as DuckDB's union_by_name",
                 location.url,
                 *headers,
             )
+
+    def _read_header(self, name: str) -> str:
+        from fsspec.core import OpenFile
+
+        location = self._location
+        compression = split_compression(location.pattern)[1]  # the name of a staged file does not show it
+        with OpenFile(location.fs, location.root + name, "rb", compression) as file:
+            line: bytes = file.readline()
+        return line.decode(errors="replace").rstrip()
 
     # -- the files of other jobs --------------------------------------------------------------------------------------
 

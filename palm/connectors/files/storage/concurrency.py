@@ -50,12 +50,15 @@ class BackgroundCall(Generic[Value]):
         self._done.set()
 
 
-def for_each(location: Storage, work: Callable[[Item], Value], items: Sequence[Item]) -> list[Value]:
+def for_each(
+    location: Storage, work: Callable[[Item], Value], items: Sequence[Item], *, max_at_once: int = MAX_REQUESTS
+) -> list[Value]:
     """Call `work` for each item, up to `location.max_requests` at once, and return the results in order.
 
     After an exception no further call starts. Once the others have ended, that of the earliest item is raised.
+    `max_at_once` is a stricter limit for calls that need much memory.
     """
-    thread_count = min(location.max_requests, len(items))
+    thread_count = min(location.max_requests, max_at_once, len(items))
     if thread_count < 2:
         return list(map(work, items))
     waiting = list(reversed(range(len(items))))

@@ -6,7 +6,6 @@ pattern. This module therefore uses `info`, `ls` and `cp_file`, and believes onl
 
 from __future__ import annotations
 
-import errno
 import glob
 import io
 import logging
@@ -21,6 +20,7 @@ from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
 from palm.connectors.files.storage.concurrency import MAX_REQUESTS
 from palm.connectors.files.storage.member_reader import MemberReader
+from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
@@ -138,9 +138,10 @@ class Location:
         """Return the files that match `self.pattern` or another, by name. Wildcards do not match hidden files."""
         from fsspec.utils import glob_translate
 
+        may_be_literal = not pattern and not self.is_http  # a user's file may have a name such as "a[1].csv"
         pattern = pattern or self.pattern
         is_glob, wants_hidden = glob.has_magic(pattern), "/." in f"/{pattern}"
-        info = None if is_glob and self.is_http else self._info(self.root + pattern + self._query)
+        info = None if is_glob and not may_be_literal else self._info(self.root + pattern + self._query)
         if info and info["type"] == "file":
             return [_file_info(pattern, info)]
         # A key such as "in//a.csv" has a folder with an empty name, which fsspec's expression for `**/` leaves out.
@@ -292,12 +293,28 @@ class Location:
 
     @contextmanager
     def open_for_writing(self, name: str, scratch: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
-        """Write a file in the directory `scratch`, and rename it to `name` once it is complete and on disk.
+        """Write a file that appears under `name` only once it is complete and on disk.
 
-        `compress_as` is a file name whose suffix, such as `.gz`, selects the compression format.
+        `scratch` is a directory for temporary files. `compress_as` is a file name whose suffix, such as `.gz`, selects
+        the compression format.
         """
+        open_file = self._open_upload if self.has_buckets else self._open_temporary
+        with open_file(name, scratch) as file, _compressing(file, compress_as) as output:
+            yield output
+
+    @contextmanager
+    def _open_upload(self, name: str, scratch: str) -> Iterator[Any]:
+        with ExitStack() as stack:
+            buffer = UploadBuffer(lambda: stack.enter_context(self._open_temporary(name, scratch)))
+            yield buffer
+        content = buffer.content()
+        if content is not None:
+            self.fs.pipe_file(self.root + name, content)
+
+    @contextmanager
+    def _open_temporary(self, name: str, scratch: str) -> Iterator[BinaryIO]:
         temporary = f"{scratch}/{uuid.uuid4().hex}.tmp"
-        with self.create(temporary, compress_as=compress_as) as file:
+        with self.create(temporary) as file:
             yield file
         with self._removing_on_error(temporary):
             self.sync(temporary)
@@ -306,14 +323,8 @@ class Location:
     @contextmanager
     def create(self, name: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
         """Like `open_for_writing`, for a name that nobody knows yet. The file is on disk only after `sync`."""
-        stem, compression = split_compression(posixpath.basename(compress_as))
-        options = {"filename": stem} if compression == "zip" else {}
         self._make_parent(name)
-        with (
-            self._removing_on_error(name),
-            self._open(name, "wb") as file,
-            _codec(compression)(file, mode="wb", **options) if compression else nullcontext(file) as output,
-        ):
+        with self._removing_on_error(name), self._open(name, "wb") as file, _compressing(file, compress_as) as output:
             yield output
 
     @contextmanager
@@ -348,18 +359,6 @@ class Location:
 
     def names_in(self, directory: str) -> list[str]:
         return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
-
-    def remove_directory(self, directory: str) -> None:
-        for name in self.names_in(directory):
-            with suppress(FileNotFoundError):
-                self.fs.rm_file(f"{self.root}{directory}/{name}")
-        try:
-            if not self.has_buckets and self.exists(directory):  # an object store has no empty directories
-                self.fs.rmdir(self.root + directory)
-        except OSError as error:
-            # The lost attempt of a direct job may still be writing.
-            if not isinstance(error, FileNotFoundError) and error.errno != errno.ENOTEMPTY:
-                raise
 
     def _open(self, name: str, mode: str) -> Any:
         """Open a file without decompressing it."""
@@ -420,6 +419,14 @@ def _file_info(name: str, info: Info) -> FileInfo:
     seconds = [value.timestamp() if value and hasattr(value, "timestamp") else value for value in times]
     known = [value for value in seconds if isinstance(value, int | float)] or [0]
     return FileInfo(name, info.get("size"), max(known), info.get("ETag") or info.get("etag") or "", known[0])
+
+
+def _compressing(file: BinaryIO, compress_as: str) -> Any:
+    stem, compression = split_compression(posixpath.basename(compress_as))
+    if compression is None:
+        return nullcontext(file)
+    options = {"filename": stem} if compression == "zip" else {}
+    return _codec(compression)(file, mode="wb", **options)
 
 
 def _codec(compression: str) -> Any:

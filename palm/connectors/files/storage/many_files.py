@@ -1,32 +1,54 @@
-"""Renames, deletes and resolves many files of a `Location`. On an object store, the requests overlap."""
+"""Renames, deletes and resolves many files of a `Location`.
+
+On an object store, the requests overlap. On S3, one request also finds or deletes up to a thousand files. A server that
+lacks such a request, or fails it, gets one for each file instead.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
 import posixpath
 from contextlib import suppress
 from functools import cache
-from typing import Iterable, Mapping, Sequence
+from itertools import islice
+from math import ceil
+from typing import Callable, Iterable, Mapping, Sequence
 
+from palm.connectors.files.storage import s3_requests
 from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.locations import FileInfo, Location
+
+_NAMES_PER_PAGE = 32
+"""A full page of a listing takes about as long as asking for this many files."""
 
 
 def rename_all(location: Location, names: Mapping[str, str]) -> list[str]:
     """Rename each key to its value. Returns the keys that did not exist, perhaps because an earlier call moved them."""
-
-    def rename(old: str) -> bool:
-        try:
-            location.rename_without_sync(old, names[old])
-        except FileNotFoundError:
-            if location.exists(old):
-                raise
-            return False
-        return True
-
-    are_renamed = for_each(location, rename, list(names))
+    if location.is_s3:
+        errors = _move_objects(location, names)
+    else:
+        errors = _try_each(location, lambda old: location.rename_without_sync(old, names[old]), list(names))
+    _raise_unless_missing(location, errors)
     _sync_directories_of(location, names.values())  # an earlier call may have failed before this step
-    return [old for old, is_renamed in zip(names, are_renamed, strict=True) if not is_renamed]
+    return list(errors)
+
+
+def _move_objects(location: Location, names: Mapping[str, str]) -> dict[str, OSError]:
+    errors: dict[str, OSError] = {}
+    for batch in _batches_of(list(names)):  # a crash repeats only the copies of one batch
+        errors |= _try_each(location, lambda old: _copy_object(location, old, names[old]), batch)
+        remove_all(location, [old for old in batch if old not in errors])
+    return errors
+
+
+def _copy_object(location: Location, old: str, new: str) -> None:
+    try:
+        s3_requests.copy_object(location.fs, location.root + old, location.root + new)
+    except (FileNotFoundError, PermissionError):
+        raise
+    except Exception:  # the object may be too large for one request, which each server reports in its own way
+        location.rename_without_sync(old, new)
 
 
 def remove_all(location: Location, names: Sequence[str]) -> None:
@@ -36,8 +58,52 @@ def remove_all(location: Location, names: Sequence[str]) -> None:
         with suppress(FileNotFoundError):
             location.fs.rm_file(location.root + name)
 
-    for_each(location, remove, names)
+    for batch in _batches_of(names):  # in turn, because S3 throttles at a few thousand deleted keys a second
+        left = _remove_in_bulk(location, batch)
+        _raise_unless_missing(location, _try_each(location, remove, left))
     _sync_directories_of(location, names)
+
+
+def _remove_in_bulk(location: Location, names: Sequence[str]) -> Sequence[str]:
+    """Return the names that must still be deleted one by one."""
+    if not location.is_s3 or len(names) < 2:
+        return names
+    try:
+        left = s3_requests.delete_objects(location.fs, [location.root + name for name in names])
+    except Exception:  # if the error lasts, the single requests report it
+        return names
+    return [path.removeprefix(location.root) for path in left]
+
+
+def _batches_of(names: Sequence[str]) -> list[Sequence[str]]:
+    size = s3_requests.MAX_KEYS
+    return [names[start : start + size] for start in range(0, len(names), size)]
+
+
+def _try_each(location: Location, work: Callable[[str], None], names: Sequence[str]) -> dict[str, OSError]:
+    """Call `work` for each file. Returns the errors that may mean a missing file, and raises any other."""
+
+    def try_one(name: str) -> OSError | None:
+        try:
+            work(name)
+        except FileNotFoundError as error:
+            return FileNotFoundError(str(error))  # without the traceback, because there may be very many
+        except PermissionError as error:
+            if not location.has_buckets:
+                raise
+            # S3 denies access to a missing key unless the credentials may list the whole bucket.
+            return PermissionError(str(error))
+        return None
+
+    errors = for_each(location, try_one, names)
+    return {name: error for name, error in zip(names, errors, strict=True) if error is not None}
+
+
+def _raise_unless_missing(location: Location, errors: Mapping[str, OSError]) -> None:
+    missing = set(find_missing(location, list(errors)))
+    for name, error in errors.items():
+        if name not in missing:
+            raise error
 
 
 def _sync_directories_of(location: Location, names: Iterable[str]) -> None:
@@ -46,9 +112,28 @@ def _sync_directories_of(location: Location, names: Iterable[str]) -> None:
             location.sync(directory)
 
 
+def remove_directory(location: Location, directory: str) -> None:
+    """Delete a directory and its files. The deletion need not survive a power failure."""
+    names = [f"{directory}/{name}" for name in location.names_in(directory)]
+    if location.has_buckets:  # an object store has no empty directories
+        remove_all(location, names)
+        return
+    for name in names:
+        with suppress(FileNotFoundError):
+            location.fs.rm_file(location.root + name)
+    try:
+        if location.exists(directory):
+            location.fs.rmdir(location.root + directory)
+    except OSError as error:
+        # The lost attempt of a direct job may still be writing.
+        if not isinstance(error, FileNotFoundError) and error.errno != errno.ENOTEMPTY:
+            raise
+
+
 def remove_empty_directories(location: Location, directories: Iterable[str]) -> None:
     """Delete those of the directories that are empty, and the parents that this leaves empty, below the root."""
-    if _is_remote(location):  # an object store has no directories, and its `rmdir` is for buckets
+    # An object store has no directories, and its `rmdir` is for buckets.
+    if location.has_buckets or location.fs.async_impl:
         return
     for directory in directories:
         with suppress(OSError):
@@ -58,8 +143,25 @@ def remove_empty_directories(location: Location, directories: Iterable[str]) -> 
 
 
 def find_missing(location: Location, names: Sequence[str]) -> list[str]:
+    """Return those of the files that do not exist. This is cheapest if only their names share a prefix."""
+    listed = _list_common_prefix(location, names)
+    if listed is not None:
+        return [name for name in names if location.root + name not in listed]
     are_found = for_each(location, location.exists, names)
     return [name for name, is_found in zip(names, are_found, strict=True) if not is_found]
+
+
+def _list_common_prefix(location: Location, names: Sequence[str]) -> set[str] | None:
+    """Return all paths that begin like the names, or None if it is better to ask for each name."""
+    if not location.is_s3 or len(names) < 2:
+        return None
+    max_paths = s3_requests.MAX_KEYS * ceil(len(names) / _NAMES_PER_PAGE)
+    objects = s3_requests.list_objects(location.fs, location.root + os.path.commonprefix(names))
+    try:
+        paths = [path for path, _ in islice(objects, max_paths)]
+    except OSError:  # S3 Express lists only whole directories
+        return None
+    return set(paths) if len(paths) < max_paths else None
 
 
 def real_paths(location: Location, files: Sequence[FileInfo]) -> dict[str, str]:
@@ -74,7 +176,3 @@ def real_paths(location: Location, files: Sequence[FileInfo]) -> dict[str, str]:
         return os.path.realpath(path) if os.path.islink(path) else os.path.join(real_directory(directory), name)
 
     return {resolve(path): path for path in paths}
-
-
-def _is_remote(location: Location) -> bool:
-    return bool(location.fs.async_impl)
