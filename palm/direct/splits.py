@@ -109,6 +109,11 @@ def version_of(file: FileInfo) -> str:
     return f"{file.size} bytes, {file.etag or file.written_at}"
 
 
+def etag_in(version: str) -> str:
+    """Return the ETag in the version of a file in a bucket."""
+    return version.partition(", ")[2]
+
+
 def has_version(file: FileInfo, version: str) -> bool:
     # Some object stores put an ETag in quote marks in one kind of answer, and not in another.
     return version_of(file).replace('"', "") == version.replace('"', "")

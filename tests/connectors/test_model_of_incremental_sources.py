@@ -21,6 +21,7 @@ import pytest
 from palm import Files, Merge, RegisteredServer, Table
 from palm.connectors.files.source import file_source
 from palm.testing import Simulation
+from tests.direct.buckets import object_store
 from tests.named_jobs.test_lost_commits import inject_failovers, run_until_stable
 from tests.support.examples import seeds
 
@@ -97,18 +98,22 @@ class Inbox:
                 self.finished.remove(path)
 
 
+@pytest.mark.parametrize("in_bucket", [False, True])
 @pytest.mark.parametrize("seed", seeds(300, in_ci=4))
-def test_each_row_arrives_once_and_each_change_fails_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_row_arrives_once_and_each_change_fails_once(
+    seed: int, in_bucket: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = Random(seed)
     monkeypatch.setattr(file_source, "BATCH_RECORDS", rng.choice([1, 3, 100]))
     monkeypatch.setattr(file_source, "BATCH_FILES", rng.choice([1, 2, 32]))
     is_merged = seed % 2 == 1
-    with Simulation(seed=seed) as sim:
+    with object_store() as store, Simulation(seed=seed) as sim:
+        store.make_distant(Random(seed))
         sim.serve(Rows, name="rows", service_s=0.01)
         client, inbox = sim.client(), Inbox(sim.folder / "in", rng)
 
         def run(batches: int = 10**6):
-            files = CutShort(inbox.folder, incremental=True)
+            files = CutShort(store.mirror(inbox.folder) if in_bucket else inbox.folder, incremental=True)
             files.batches = batches
             source, route = (Merge(files=files), "rows.unwrap") if is_merged else (files, "rows.copy")
             return client.run("job", source, route, into=Table("numbers"))

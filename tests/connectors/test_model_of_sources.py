@@ -18,14 +18,17 @@ from typing import Any
 
 import pytest
 
+from palm import Files
 from palm.connectors.files.formats import csv_rows, parquet
 from palm.connectors.files.source import file_source
+from palm.connectors.files.storage import read_ahead
 from palm.connectors.kafka import kafka_source
 from palm.connectors.sql import query
 from palm.journal.urls import open_journal
 from palm.named_jobs import iterable_sources
 from palm.named_jobs.connector import JobContext
 from tests.connectors.inputs import Folder, Input, Listed, Rows
+from tests.direct.buckets import object_store
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
 
@@ -134,6 +137,28 @@ def test_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(seed: int) -> None:
         rng = shrink_limits(Random(seed), monkeypatch)
         Job(Folder(rng, tmp_path), None).take_steps(rng, 30)
+
+    check()
+
+
+@pytest.mark.reaches("a source goes back", "downloads overlap")
+def test_files_in_a_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The threads and the delays are real. Files over `MAX_AHEAD_BYTES` are opened like large ones."""
+
+    @random_examples(15)
+    def check(seed: int) -> None:
+        rng, delays = shrink_limits(Random(seed), monkeypatch), Random(seed)
+        monkeypatch.setattr(read_ahead, "MAX_AHEAD_BYTES", rng.choice([100, 10_000, 10_000]))
+        monkeypatch.setattr(read_ahead, "FRESH_S", rng.choice([0, 5]))
+        with object_store() as store:
+            store.delay_s = lambda: delays.uniform(0, 0.001)
+            folder = Folder(rng, tmp_path)
+            for _ in range(3):
+                folder.grow()
+            folder.new_source = lambda: Files(store.mirror(folder.root), **folder.options)
+            Job(folder, None).take_steps(rng, 30)
+        if store.most_at_once > 1:
+            reach("downloads overlap")
 
     check()
 

@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random
 
 import fsspec
@@ -57,6 +58,7 @@ def in_turn(requests: list[Request]) -> int:
 @dataclass
 class Store:
     objects: dict[str, bytes] = field(default_factory=dict)
+    times: dict[str, float] = field(default_factory=dict)
     served_bytes: int = 0
     key: str = "first"
     """The valid credentials. A connection keeps those that were valid when it was made."""
@@ -138,6 +140,13 @@ class Store:
     def put(self, name: str, content: bytes) -> None:
         self.objects[f"shop/{name}"] = content
 
+    def mirror(self, folder: Path) -> str:
+        """Replace all objects with the files of a local folder, and return its URL."""
+        files = {f"shop/in/{path.relative_to(folder)}": path for path in folder.rglob("*") if path.is_file()}
+        self.objects = {key: path.read_bytes() for key, path in files.items()}
+        self.times = {key: path.stat().st_mtime for key, path in files.items()}
+        return f"{ROOT}/in"
+
     def lines_in(self, folder: str) -> list[bytes]:
         contents = [content for path, content in self.objects.items() if path.startswith(f"shop/{folder}/")]
         return b"".join(contents).splitlines()
@@ -206,7 +215,8 @@ def object_store() -> Iterator[Store]:
             if is_folder:
                 return {"name": path, "type": "directory", "size": 0}
             content = store.objects[path]
-            return {"name": path, "type": "file", "size": len(content), "ETag": f'"{zlib.crc32(content):x}"'}
+            etag = f'"{zlib.crc32(content):x}"'
+            return {"name": path, "type": "file", "size": len(content), "ETag": etag, "mtime": store.times.get(path)}
 
         def cat_file(self, path, start=None, end=None, if_match=None, **options):
             path = self._strip_protocol(path)

@@ -33,6 +33,7 @@ from palm.testing import Simulation
 from tests.connectors import direct_servers as servers
 from tests.connectors.test_failing_requests import running_store  # noqa: F401  # a fixture
 from tests.direct import table_servers
+from tests.direct.buckets import ROOT, object_store
 from tests.support.cluster import cluster, wait_until
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -217,8 +218,24 @@ def supervise(sim, name, instances):
 @pytest.mark.parametrize("kind", ROUTES)
 @random_examples(3)
 def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
+    compare_in_simulator(kind, seed, None)
+
+
+@pytest.mark.reaches("a fault")
+@pytest.mark.parametrize("kind", ["rows", "reduction", "tables"])
+@random_examples(2)
+def test_direct_job_equals_the_ordinary_one_on_a_distant_bucket(kind, seed):
+    with object_store() as store:
+        store.make_distant(Random(seed))
+        compare_in_simulator(kind, seed, ROOT)
+
+
+def compare_in_simulator(kind, seed, bucket):
     rng = Random(seed)
     case = generate_case(rng, kind)
+    for number in range(12 if bucket else 0):  # several of these fit into a split
+        suffix = ".parquet" if kind == "tables" else ".csv"
+        case.files[f"small{number}{suffix}"] = encode_file(rng, [generate_row(rng, 2000 + number, True)], suffix, True)
     name, instances = "".join(case.route).partition(".")[0], rng.choice([1, 2, 3, 4])
     if is_poisoned := kind == "poison":
         rows = [generate_row(rng, 1000 + number, True) for number in range(40)]
@@ -228,11 +245,12 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
         limit_client(patch, rng)
         for constant, value in WORKER_LIMITS.items():
             patch.setattr(f"palm.direct.worker.{constant}", value)
-        write_input(case, sim.folder)
-        sim.serve(SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[sim.folder])
+        root = bucket or sim.folder
+        write_input(case, root)
+        sim.serve(SERVERS[name], name=name, instances=instances, service_s=0.02, allow_files=[root])
         supervise(sim, name, instances)
         client = sim.client()
-        expected = case.run(client, sim.folder, direct=False)
+        expected = case.run(client, root, direct=False)
 
         def inject(fault, target):
             if fault == "client":
@@ -248,11 +266,13 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
         )
         for fault in faults:
             target = f"{name}[{rng.randrange(instances)}]"
-            sim.at(sim.now + rng.uniform(0, 1.5), lambda fault=fault, target=target: inject(fault, target))
-        seen = case.run(client, sim.folder, direct=True)
+            sim.at(
+                sim.now + rng.uniform(0, 5 if bucket else 1.5), lambda fault=fault, target=target: inject(fault, target)
+            )
+        seen = case.run(client, root, direct=True)
         assert seen == expected
         sim.run(60)  # frozen workers wake up
-        assert [read_folder(f"{sim.folder}/direct/{index}") for index in range(len(case.sinks))] == expected[-1][2]
+        assert [read_folder(f"{root}/direct/{index}") for index in range(len(case.sinks))] == expected[-1][2]
     if expected[0][1]:
         reach("failures")
 

@@ -340,7 +340,7 @@ class Files(FileConnector):
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{without_secrets(self._url)} cannot be opened: {error_text(error)}") from error
 
-    def _check_sinks(self, location: Location, listing: list[FileInfo] | None = None) -> None:
+    def _check_sinks(self, location: Location, listing: list[FileInfo]) -> None:
         for sink in self._sinks:
             if isinstance(sink, Files) and sink._sink and (path := sink._sink.find_overwritten(location, listing)):
                 raise BadRequest(f"{path} is both an input and an output of the job: choose another output path")
@@ -399,14 +399,8 @@ class FilesInternals:
         """The implementation of the sink, or None unless the `Files` is open as a sink."""
         return self._files._sink
 
-    def locate_input(self) -> Location:
-        """Return the location of an open source. Raises BadRequest if a sink of the job would overwrite an input."""
-        location = self._files._locate(is_output=False)
-        self._files._check_sinks(location)
-        return location
-
     def list_input(self) -> tuple[Location, list[FileInfo]]:
-        """Like `locate_input`, but also return the files, from the same listing as the check."""
+        """Return the location and the files of an open source. Raises BadRequest if a sink would overwrite one."""
         location = self._files._locate(is_output=False)
         try:
             listing = location.matches()
@@ -419,7 +413,8 @@ class FilesInternals:
 def _open_source(files: Files) -> FileSource:
     internals, hinted_fields = FilesInternals(files), cache(files._hinted_fields)
     if not files._palm_is_incremental:
-        return FileSource(internals.locate_input(), files._options, files._types, hinted_fields)
+        location, listing = internals.list_input()
+        return FileSource(location, files._options, files._types, hinted_fields, listing)
     if files._palm_journal is None:
         raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
     location, listing = internals.list_input()

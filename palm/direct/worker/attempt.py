@@ -71,7 +71,7 @@ class Attempt:
         self._run_rows(source, sinks)
         for sink in sinks:
             sink.sync()
-        source.check_unchanged()
+        source.finish()
         self._answer.types = self._types.dump()
         self._answer.ran_s = (self._instance.host.now() - began + 1) / 1e9  # never 0, which would mean a cut
         return self._answer

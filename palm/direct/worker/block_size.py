@@ -25,6 +25,16 @@ class BlockSize:
         self._seen_count = stats.count
         self._seen_run_time_ns = stats.run_time_ns
 
+    def max_files_ahead(self) -> int | None:
+        """Return a limit for the read-ahead, or None if the reader's own speed is that of the function.
+
+        A concurrent function takes its first rows without delay, however slow it is.
+        """
+        if self._min_rows == 1:
+            return None
+        rows_per_block = self._min_rows * self._stats.count * BLOCK_NS // max(1, self._stats.run_time_ns)
+        return max(self._min_rows // 2, rows_per_block)
+
     def next_rows(self, max_rows: int) -> int:
         ended = self._stats.count - self._seen_count
         if ended:

@@ -15,6 +15,7 @@ from palm.direct.splits import FileRange, has_version
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.problems import Step
 from palm.direct.worker.ranges import RangeReader, Rows
+from palm.direct.worker.small_files import SmallFiles, content_key
 from palm.direct.worker.storage import InputLocation
 from palm.direct.worker.worker import Worker
 from palm.errors import JobChanged
@@ -38,13 +39,16 @@ class SplitInput:
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
         worker.allowed.check_url(request.url)
         self._location = InputLocation(request.url, worker.cache)
+        self._small_files = SmallFiles(worker, request, self._location)
 
     def blocks(self, block_size: BlockSize, *, as_columns: bool) -> Iterator[Rows]:
-        """Yield the rows of all ranges, and call `check_unchanged` afterwards. See `RangeReader.blocks`."""
+        """Yield the rows of all ranges, and call `finish` afterwards. See `RangeReader.blocks`."""
         for index, file_range in enumerate(self._request.split.ranges):
+            download = self._small_files.take(index, block_size.max_files_ahead())
+            confirmed = download.value if download and download.is_fresh else None
             with ExitStack() as stack:
                 try:
-                    source = stack.enter_context(self.open(file_range))
+                    source = stack.enter_context(self.open(file_range, confirmed))
                 except JobChanged:
                     if index == 0:
                         raise
@@ -58,9 +62,16 @@ class SplitInput:
                     self._answer.needed_survey = source.needed_survey
                     yield rows
                     self._step.begin(self._subject_for(file_range), "reading")  # the caller has been writing
-                self.check_unchanged()
+                if download and download.is_fresh:
+                    self._unchecked = None
+                self._check_unchanged()
 
-    def check_unchanged(self) -> None:
+    def finish(self) -> None:
+        """Call this once the answer has its rest. Raises JobChanged if a partly read file has changed."""
+        self._check_unchanged()
+        self._small_files.release(self._answer.rest)
+
+    def _check_unchanged(self) -> None:
         """Raise JobChanged if the last file has changed while it was being read."""
         if self._unchecked is not None:
             self._check_version(self._unchecked)
@@ -74,15 +85,14 @@ class SplitInput:
             source.reader.survey(survey)
 
     @contextmanager
-    def open(self, file_range: FileRange) -> Iterator[RangeReader]:
+    def open(self, file_range: FileRange, confirmed: FileInfo | None = None) -> Iterator[RangeReader]:
+        """Open a range. `confirmed` describes its file, if a download has just shown that it is the listed one."""
         request = self._request
         self._step.begin(self._subject_for(file_range), "checking")
         self._worker.allowed.check_name(request.url, self._location, file_range.file)
-        info = self._check_version(file_range)
+        info = confirmed or self._check_version(file_range)
         self._step.begin(self._subject_for(file_range), "reading")
-        self._location.expect(
-            (request.prefix, file_range.name, file_range.version), info, self._expected_stop(file_range)
-        )
+        self._location.expect(content_key(request, file_range), info, self._expected_stop(file_range))
         key = self._key_for(file_range)
         decisions = self._worker.decisions.get(key) or FileDecisions()
         if request.conclusions is not None:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections import OrderedDict
 from contextlib import contextmanager, suppress
-from typing import Any, Callable, Hashable, Iterator
+from typing import Any, Callable, Hashable, Iterable, Iterator
 
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained
 
@@ -52,6 +52,11 @@ class BlockCache:
             self._blocks[key] = block
             if len(self._blocks) > CACHE_BYTES // BLOCK_BYTES:
                 self._blocks.popitem(last=False)
+
+    def discard(self, keys: Iterable[Hashable]) -> None:
+        with self._lock:
+            for key in keys:
+                self._blocks.pop(key, None)
 
     def clear(self) -> None:
         with self._lock:

@@ -84,8 +84,7 @@ def open_reader(
         parquet = ParquetRows(name, file, types, options.chunk)
         types.add_source(None if options.chunk else parquet.types)
         return parquet, format
-    with location.open_for_reading(name) as second_handle:  # some decompressors cannot seek backwards
-        head = second_handle.read(SAMPLE_BYTES)
+    file, head = _with_sample(location, name, file)
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
         is_tsv = location.inner_name(name).lower().endswith(".tsv")
@@ -103,6 +102,15 @@ def open_reader(
         fields = types.payload() or {}
         types.add_source({name: with_base64(fields[name].type) for name in fields} or None)
     return _Lines(text, is_json=format == "jsonl"), format
+
+
+def _with_sample(location: Location, name: str, file: Any) -> tuple[BinaryIO, bytes]:
+    """Return a file that is still at its start, and its first bytes. Some decompressors cannot seek backwards."""
+    if location.has_buckets and name not in location.downloaded:  # a second handle would download up to 50 MiB again
+        buffered = io.BufferedReader(file, SAMPLE_BYTES)
+        return buffered, buffered.peek()
+    with location.open_for_reading(name) as second_handle:
+        return file, second_handle.read(SAMPLE_BYTES)
 
 
 def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[Block, int]]:

@@ -18,7 +18,9 @@ from palm.connectors.files.formats.readers import Reader, open_reader, read_reco
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
+from palm.connectors.files.storage.read_ahead import ReadAhead
 from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
@@ -71,6 +73,7 @@ class FileSource:
         options: ReadOptions,
         types: JobTypes,
         hinted_fields: Callable[[], Mapping[str, Field]],
+        listing: list[FileInfo],
     ) -> None:
         self._types = types
         self._hinted_fields = hinted_fields
@@ -80,7 +83,9 @@ class FileSource:
         self._constants: dict[str, Any] = {}
         """The partition columns of the current file."""
         self._stack = ExitStack()
+        self._unused_listing: list[FileInfo] | None = listing
         self._files: list[FileInfo] = []
+        self._read_ahead: ReadAhead[bytes] | None = None
         self._next_file = 0
         """The index of the next file to open."""
         self._current = Position()
@@ -96,7 +101,10 @@ class FileSource:
     def read(self, position: Any) -> Batch | None:
         returned, self._returned_position = self._returned_position, ()
         try:
-            batch = self._restore(position) if position != returned else None
+            batch = None
+            if position != returned:
+                self._read_ahead = None
+                batch = self._restore(position)
             batch = batch or self._next_batch()
         except (JobChanged, ConnectorError):
             raise
@@ -112,6 +120,8 @@ class FileSource:
         return encodable(self._files[-1].name) if self._files else ""
 
     def close(self) -> None:
+        self._read_ahead = None
+        self._location.downloaded = {}
         self._stack.close()
 
     def _next_batch(self) -> Batch | None:
@@ -240,12 +250,26 @@ class FileSource:
             False,
         )
         self._stack.close()
+        self._prepare_file(self._next_file - 1)
         fields = self._hinted_fields if use_hints else dict
         self._reader, self._format = open_reader(
             self._location, file.name, self._options, self._types, fields, self._stack
         )
         self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
         return True
+
+    def _prepare_file(self, index: int) -> None:
+        """Give the location the content of a file that is about to be opened, if it has been read ahead."""
+        location, file = self._location, self._files[index]
+        location.downloaded = {}
+        if self._read_ahead is None:
+            self._read_ahead = ReadAhead(location, self._files, self._download)
+        taken = self._read_ahead.take(index)
+        if taken is not None and (taken.is_fresh or is_current(location, file)):
+            location.downloaded = {file.name: taken.value}
+
+    def _download(self, file: FileInfo) -> bytes:
+        return download(self._location, file, 0, file.size or 0)
 
     def _version(self, file: FileInfo) -> str:
         return f"{content_version(file)} {zlib.crc32(ascii(self._options).encode())}"
@@ -255,7 +279,8 @@ class FileSource:
         batch with one `Unreadable` record that reports the deletion.
         """
         self._current, self._reader = Position(), None
-        self._files = files = self._location.matches()
+        files = self._location.matches() if self._unused_listing is None else self._unused_listing
+        self._files, self._unused_listing = files, None
         saved = Position(**position or {})
         if not files:
             self._check_empty_listing(saved, is_new=position is None, is_done=saved.mark == _NO_MORE_FILES)

@@ -38,7 +38,7 @@ class IncrementalSource(FileSource):
         listing: list[FileInfo],
         journal: SourceJournal,
     ) -> None:
-        super().__init__(location, options, types, hinted_fields)
+        super().__init__(location, options, types, hinted_fields, listing)
         self._listing, self._journal = listing, journal
         self._finished = FinishedFiles(journal.job, journal.source_index)
         journal.read(self._finished.load)
@@ -62,11 +62,15 @@ class IncrementalSource(FileSource):
 
     def _open_next(self, *, use_hints: bool = True) -> bool:
         self._record_counts[self._current.file] = self._current.records
-        if self._next_file < len(self._files):
-            # An upload may have finished since the listing. The next run must not take that for a change.
-            listed = self._files[self._next_file]
-            self._unrecorded[listed.name] = self._location.file_info(listed.name) or listed
         return super()._open_next(use_hints=use_hints)
+
+    def _prepare_file(self, index: int) -> None:
+        super()._prepare_file(index)
+        file = self._files[index]
+        if file.name not in self._location.downloaded:
+            # An upload may have finished since the listing. The next run must not take that for a change.
+            file = self._location.file_info(file.name) or file
+        self._unrecorded[file.name] = file
 
     def _restore(self, position: Any) -> Batch | None:
         """Choose the files and seek to `position`. Returns a batch with a failure for each changed file, if any."""

@@ -7,6 +7,8 @@ from typing import Any
 
 from palm.connectors.files.storage.locations import FileInfo, Location
 
+_CHANGED = "it has changed while it was being read"
+
 
 def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes:
     """Return a range of a file in a bucket. Raises OSError if the file no longer has the ETag of `file`.
@@ -21,11 +23,17 @@ def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes
         content = sync(location.fs.loop, _get_object, location.fs, path, file, start, stop)
     else:
         content = location.fs.cat_file(path, start=start, end=stop) if stop > start else b""
-        current = location.file_info(file.name)
-        _check_etag(file, current.etag if current else None)
+        if not is_current(location, file):
+            raise OSError(_CHANGED)
     if len(content) != stop - start:
         raise OSError(f"{stop - start} bytes were requested, but {len(content)} have arrived")
     return bytes(content)
+
+
+def is_current(location: Location, file: FileInfo) -> bool:
+    """Ask the store whether a file still has the ETag of `file`."""
+    current = location.file_info(file.name)
+    return current is not None and _has_etag(file, current.etag)
 
 
 async def _get_object(fs: Any, path: str, file: FileInfo, start: int, stop: int) -> bytes:
@@ -34,11 +42,11 @@ async def _get_object(fs: Any, path: str, file: FileInfo, start: int, stop: int)
     # In fsspec, the underscore marks the coroutine of a public method.
     response = await fs._call_s3("get_object", Bucket=bucket, Key=key, **byte_range, **fs.req_kw)
     with closing(response["Body"]) as body:
-        _check_etag(file, response.get("ETag", ""))
+        if not _has_etag(file, response.get("ETag", "")):
+            raise OSError(_CHANGED)
         return bytes(await body.read())
 
 
-def _check_etag(file: FileInfo, etag: str | None) -> None:
+def _has_etag(file: FileInfo, etag: str) -> bool:
     # Some stores put an ETag in quote marks in one kind of answer, and not in another.
-    if etag is None or etag.strip('"') != file.etag.strip('"'):
-        raise OSError("it has changed while it was being read")
+    return etag.strip('"') == file.etag.strip('"')

@@ -16,9 +16,10 @@ import sys
 import uuid
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatchcase
-from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
+from functools import partial
+from typing import Any, BinaryIO, Callable, Iterator, Mapping, NamedTuple
 
-from palm.connectors.files.storage.concurrency import MAX_REQUESTS
+from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
 from palm.errors import BadRequest
@@ -62,6 +63,13 @@ class FileInfo(NamedTuple):
     written_at: float = 0
 
 
+class _Folder(NamedTuple):
+    """A directory to list, which is empty or ends with a slash, and the segments of a pattern that are left for it."""
+
+    directory: str
+    segments: list[str]
+
+
 def absolute_url(path: str) -> str:
     return path if "://" in path else os.path.abspath(os.path.expanduser(path))
 
@@ -103,6 +111,8 @@ class Location:
         url, mark, query = url.partition("?") if self.is_http else (url, "", "")
         self._query = mark + query
         """The query string of a URL. It is not part of the file's name, and may hold a signature that changes."""
+        self.downloaded: dict[str, bytes] = {}
+        """The content of the file that is being read, by its name, if it was read ahead."""
         try:
             self.fs, path = _filesystem(url, storage_options)
         except (ImportError, ValueError) as error:
@@ -146,17 +156,35 @@ class Location:
             return [_file_info(pattern, info)]
         # A key such as "in//a.csv" has a folder with an empty name, which fsspec's expression for `**/` leaves out.
         is_match = re.compile(glob_translate(pattern).replace("(?:.+/)?", "(?:.*/)?")).match
+        search = partial(self._search, is_match=is_match, wants_hidden=wants_hidden)
+        files: dict[str, FileInfo] = {}
+        level = [_Folder("", pattern.split("/"))] if is_glob else []
+        while level:
+            results = for_each(self, search, level) if self.has_buckets else list(map(search, level))
+            level = []
+            for found, subfolders in results:
+                files.update(found)
+                level += subfolders
+        return sorted(files.values())
+
+    def _search(
+        self, folder: _Folder, is_match: Callable[[str], object], wants_hidden: bool
+    ) -> tuple[dict[str, FileInfo], list[_Folder]]:
+        """Return the matching files of one listing, and the folders to search next."""
+        entries, subfolders = self._list_folder(*folder, wants_hidden)
         files = {}
-        for name, info in self._walk("", pattern.split("/"), wants_hidden) if is_glob else ():
+        for name, info in entries:
             if is_match(name) and not _is_skipped(name, wants_hidden):
                 if info.get("islink"):
                     info = self._link_target(name)
                 if info["type"] == "file":
                     files[name] = _file_info(name, info)
-        return sorted(files.values())
+        return files, subfolders
 
-    def _walk(self, directory: str, segments: list[str], wants_hidden: bool) -> Iterator[tuple[str, Info]]:
-        """Yield the entries that may match the rest of the pattern. `directory` is empty or ends with a slash."""
+    def _list_folder(
+        self, directory: str, segments: list[str], wants_hidden: bool
+    ) -> tuple[list[tuple[str, Info]], list[_Folder]]:
+        """Return the entries that may match the rest of a pattern, and the subfolders that may have more."""
         # fsspec strips all final slashes from a path, so any after the first must be part of the prefix.
         prefix = _EXTRA_SLASHES.findall(self.root + directory)[0] + _LITERAL_START.findall(segments[0])[0]
         if is_flat := self.has_buckets and bool(prefix or segments[0] == "**"):
@@ -167,9 +195,9 @@ class Location:
         entries = [(info["name"].removeprefix(self.root), info) for info in infos]
         folders = {name.rstrip("/") for name, info in entries if info["type"] == "directory"}
         parents = {name[: slash.start()] for name, _ in entries for slash in re.finditer("/", name)}
-        for name, info in entries:
-            if info.get("size") or name not in folders and name not in parents:  # an empty object may mark a folder
-                yield name, info
+        markers = folders | parents  # an empty object may mark a folder
+        unmarked = [(name, info) for name, info in entries if info.get("size") or name not in markers]
+        subfolders = []
         links = {name for name, info in entries if info.get("islink")}
         for folder in () if is_flat else sorted(folders | links):
             parent, _, child = folder.rpartition("/")
@@ -185,7 +213,8 @@ class Location:
                         self.root + folder,
                     )
             elif folder not in links or self._link_target(folder)["type"] == "directory":
-                yield from self._walk(f"{folder}/", rest, wants_hidden)
+                subfolders.append(_Folder(f"{folder}/", rest))
+        return unmarked, subfolders
 
     def _link_target(self, name: str) -> Info:
         target = os.path.realpath(self.root + name)
@@ -261,8 +290,13 @@ class Location:
         """Whether the path is local, and its directory has no visible file at any depth, like an unused mount point."""
         if not self.is_local:
             return False
-        entries = self._walk("", ["**"], wants_hidden=False)
-        return all(info["type"] == "directory" or "/." in f"/{name}" for name, info in entries)
+        folders = [_Folder("", ["**"])]
+        while folders:
+            entries, subfolders = self._list_folder(*folders.pop(), wants_hidden=False)
+            if not all(info["type"] == "directory" or "/." in f"/{name}" for name, info in entries):
+                return False
+            folders += subfolders
+        return True
 
     def is_special(self) -> bool:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
@@ -274,14 +308,14 @@ class Location:
         stem, compression = split_compression(name)
         if compression != "zip":
             return stem
-        with self._open(name, "rb") as file:
+        with self._open_input(name) as file:
             return _single_file_archive(file, name)[1]
 
     @contextmanager
     def open_for_reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
         compression = split_compression(name)[1] if decompress else None
         with ExitStack() as stack:
-            file = stack.enter_context(self._open(name, "rb"))
+            file = stack.enter_context(self._open_input(name))
             if compression == "zip":
                 archive, member = _single_file_archive(file, name)
                 file = stack.enter_context(archive.open(member))
@@ -359,6 +393,9 @@ class Location:
 
     def names_in(self, directory: str) -> list[str]:
         return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
+
+    def _open_input(self, name: str) -> Any:
+        return io.BytesIO(self.downloaded[name]) if name in self.downloaded else self._open(name, "rb")
 
     def _open(self, name: str, mode: str) -> Any:
         """Open a file without decompressing it."""

@@ -1,0 +1,111 @@
+"""Downloads the small files of a bucket that a reader will open next, while it works on the current one.
+
+A download that fails, or finds another version than the listed one, is dropped. When that file's turn comes, the reader
+opens it like a large file, so errors and changes are reported in one way, and in the order of the files.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from math import ceil
+from typing import Callable, Generic, NamedTuple, Sequence, TypeVar
+
+from palm.connectors.files.storage.concurrency import BackgroundCall
+from palm.connectors.files.storage.locations import FileInfo, Location
+
+Value = TypeVar("Value")
+
+SMALL_FILE_BYTES = 8 << 20
+"""The largest file that is downloaded whole."""
+
+MAX_AHEAD_BYTES = 32 << 20
+
+MIN_WAIT_RATIO = 0.05
+"""Nothing is read ahead if a download takes less than this share of the work on a file. It would gain little, and
+another worker may get the next file.
+"""
+
+FRESH_S = 5.0
+"""How long a download counts as proof that the store has the listed version. A slower reader must ask again."""
+
+
+class Download(NamedTuple, Generic[Value]):
+    value: Value
+    began_at: float
+    ended_at: float
+
+    @property
+    def is_fresh(self) -> bool:
+        return time.monotonic() - self.ended_at < FRESH_S
+
+
+class ReadAhead(Generic[Value]):
+    """Calls `fetch` in the background for the small ones of `files`, if they are in a bucket. It needs no closing.
+
+    The window is twice the number of files that the reader gets through during one download. A slow reader therefore
+    holds few files, and wastes few if it stops early.
+    """
+
+    def __init__(
+        self,
+        location: Location,
+        files: Sequence[FileInfo],
+        fetch: Callable[[FileInfo], Value],
+        max_file_bytes: int = SMALL_FILE_BYTES,
+    ) -> None:
+        self._location = location
+        self._files = files
+        self._fetch = fetch
+        self._max_file_bytes = max_file_bytes
+        self._calls: dict[int, BackgroundCall[Download[Value] | None]] = {}
+        """The downloads that have started and have not been taken, by the file's index."""
+        self._download_s = 0.0
+        self._work_s = 0.0
+        """The moving average of the time between two calls of `take`."""
+        self._taken_at: float | None = None
+
+    def take(self, index: int, max_files: int | None = None) -> Download[Value] | None:
+        """Wait for the download of a file. Returns None if the reader must open the file itself.
+
+        `max_files` limits the window.
+        """
+        if not self._location.has_buckets:
+            return None
+        if self._taken_at is not None:
+            self._work_s = _averaged(self._work_s, time.monotonic() - self._taken_at)
+        self._start_window(index, min(self._window_files(), max_files or len(self._files)))
+        download = self._calls.pop(index).result() if index in self._calls else None
+        if download is not None:
+            self._download_s = _averaged(self._download_s, download.ended_at - download.began_at)
+        self._taken_at = time.monotonic()
+        return download
+
+    def _start_window(self, first: int, count: int) -> None:
+        free_bytes = MAX_AHEAD_BYTES
+        for index, file in enumerate(self._files[first : first + count], first):
+            if not file.etag or file.size is None or file.size > self._max_file_bytes:
+                return  # the files behind it would only wait in memory
+            free_bytes -= file.size
+            if free_bytes < 0:
+                return
+            if index not in self._calls:
+                self._calls[index] = BackgroundCall(partial(self._download, file))
+
+    def _window_files(self) -> int:
+        """Return the number of downloads to have started, including that of the current file."""
+        wait_ratio = self._download_s / max(self._work_s, 1e-6)
+        if wait_ratio < MIN_WAIT_RATIO:
+            return 1
+        return min(1 + ceil(2 * wait_ratio), self._location.max_requests)
+
+    def _download(self, file: FileInfo) -> Download[Value] | None:
+        began_at = time.monotonic()
+        try:
+            return Download(self._fetch(file), began_at, time.monotonic())
+        except Exception:  # every filesystem has its own exceptions, and the reader will meet this one again
+            return None
+
+
+def _averaged(average: float, sample: float) -> float:
+    return (average + sample) / 2 if average else sample

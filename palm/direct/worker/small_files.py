@@ -1,0 +1,76 @@
+"""Reads the small files of a split ahead, into the worker's cache. They stay there for the split's next turn."""
+
+from __future__ import annotations
+
+from typing import Hashable, Sequence
+
+from palm.connectors.files.storage.downloads import download, is_current
+from palm.connectors.files.storage.locations import FileInfo, Location
+from palm.connectors.files.storage.read_ahead import Download, ReadAhead
+from palm.direct.messages import SplitRequest
+from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
+from palm.direct.worker.storage import BLOCK_BYTES
+from palm.direct.worker.worker import Worker
+
+
+class SmallFiles:
+    """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges."""
+
+    def __init__(self, worker: Worker, request: SplitRequest, location: Location) -> None:
+        self._worker = worker
+        self._request = request
+        self._location = location
+        self._ranges = {file_range.file: file_range for file_range in request.split.ranges}
+        self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch)
+        self._taken: list[FileInfo] = []
+
+    def take(self, index: int, max_files: int | None) -> Download[FileInfo] | None:
+        """Give the location the content of the range with this index. Returns None if it has not been downloaded."""
+        self._location.downloaded = {}
+        taken = self._read_ahead.take(index, max_files)
+        if taken is None:
+            return None
+        file = taken.value
+        self._taken.append(file)
+        blocks = self._cached_blocks(file)
+        if blocks is None:  # other splits have needed the room
+            return None
+        self._location.downloaded = {file.name: b"".join(blocks)}
+        return taken
+
+    def release(self, rest: Sequence[InputSplit]) -> None:
+        """Drop the files from the cache that have no rows left."""
+        self._location.downloaded = {}
+        unfinished = {file_range.file for split in rest for file_range in split.ranges}
+        for file in self._taken:
+            if file.name not in unfinished:
+                self._worker.cache.discard(self._block_keys(file).values())
+
+    def _fetch(self, file: FileInfo) -> FileInfo:
+        self._worker.allowed.check_name(self._request.url, self._location, file.name)
+        if self._cached_blocks(file) is not None and is_current(self._location, file):
+            return file
+        content = download(self._location, file, 0, file.size or 0)
+        for offset, key in self._block_keys(file).items():
+            self._worker.cache.put(key, content[offset : offset + BLOCK_BYTES])
+        return file
+
+    def _cached_blocks(self, file: FileInfo) -> list[bytes] | None:
+        keys = self._block_keys(file).values()
+        blocks = [block for block in map(self._worker.cache.get, keys) if block is not None]
+        return blocks if len(blocks) == len(keys) else None
+
+    def _block_keys(self, file: FileInfo) -> dict[int, Hashable]:
+        """Return the cache's key for each block of a file, by the block's offset."""
+        key = content_key(self._request, self._ranges[file.name])
+        return {offset: (key, offset // BLOCK_BYTES) for offset in range(0, file.size or 0, BLOCK_BYTES)}
+
+
+def content_key(request: SplitRequest, file_range: FileRange) -> Hashable:
+    return request.prefix, file_range.name, file_range.version
+
+
+def _listed_file(file_range: FileRange) -> FileInfo:
+    """Describe a whole file as the client has listed it. Any other gets no size, and so is not read ahead."""
+    file = FileInfo(file_range.file, file_range.stop_offset, 0, etag_in(file_range.version))
+    return file if file_range.is_whole_file and has_version(file, file_range.version) else file._replace(size=None)
