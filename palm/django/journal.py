@@ -57,6 +57,8 @@ class DjangoJournal:
     """Implements `Journal` and `Transaction` of `palm.ports.journal` on the current thread's Django connection.
 
     A transaction is an `atomic` block, so it joins the caller's. Database errors are raised as Django's exceptions.
+
+    In a PostgreSQL transaction of its own, it sends deferred statements in one string with the next query or COMMIT.
     """
 
     def __init__(self, alias: str) -> None:
@@ -69,6 +71,8 @@ class DjangoJournal:
             )
         self.dialect: Dialect = self._connection.vendor
         self.url = f"in the database {alias!r}"
+        self._deferred: list[Statement] | None = None
+        """The statements that have yet to be sent, or None while each one is sent at once."""
 
     def connection_string(self) -> str:
         """Return the journal's address, with its password, for a process that connects without Django."""
@@ -122,13 +126,27 @@ class DjangoJournal:
                 # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
                 stack.enter_context(transaction.atomic(self._alias, savepoint=False))
             if is_own:
-                self._begin(_BEGIN_READING if read_only else _BEGIN_WRITING)
+                if not self._connection.features.uses_server_side_binding:  # which takes one statement at a time
+                    stack.enter_context(self._deferring())
+                for sql in _BEGIN_READING if read_only else _BEGIN_WRITING:
+                    self.defer(sql)
             yield
 
-    def _begin(self, statements: Sequence[str]) -> None:
-        may_prepare = self._connection.features.uses_server_side_binding  # which takes one statement at a time
-        for sql in statements if may_prepare else ["; ".join(statements)]:
-            self.execute(sql)
+    @contextmanager
+    def _deferring(self) -> Iterator[None]:
+        self._deferred = []
+        try:
+            yield
+            if self._deferred and self._is_psycopg3:
+                self.execute("COMMIT")  # psycopg notices this, so that Django's own commit sends nothing
+            elif self._deferred:
+                self.execute(*self._deferred.pop())
+        finally:
+            self._deferred = None
+
+    @property
+    def _is_psycopg3(self) -> bool:
+        return bool(self._connection.Database.__name__ == "psycopg")
 
     def _confirm(self) -> None:
         if self.dialect == "sqlite" or self._connection.needs_rollback:
@@ -152,30 +170,58 @@ class DjangoJournal:
     # -- Transaction --------------------------------------------------------------------------------------------------
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        return self._send([(sql, parameters)])[0]
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        if statements and self._deferred is not None and self._is_psycopg3:  # psycopg2 returns only the last result
+            return self._send(statements)
+        return [self.execute(*statement) for statement in statements]
+
+    def _send(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Send the deferred statements and the queries in one request, and return the rows of each query."""
+        statements = [*(self._deferred or ()), *queries]
+        if self._deferred:
+            self._deferred.clear()
         with self._connection.cursor() as cursor:
             try:
-                cursor.execute(with_percent_placeholders(sql) if parameters else sql, parameters or None)
+                cursor.execute(*_joined(statements))
             except Error as error:
                 if _needs_migration(error):
                     remedy = f"run `manage.py migrate --database {self._alias}` to create or upgrade PALM's tables"
                     error.args = (f"{remedy}: {error}",)
                 raise
-            rows = cursor.fetchall() if cursor.description else []
-        # psycopg2 returns binary values as memory views.
-        return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]
-
-    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
-        return [self.execute(*statement) for statement in statements]
+            results = [_fetch_rows(cursor)]
+            while len(results) < len(statements) and self._is_psycopg3 and cursor.nextset():
+                results.append(_fetch_rows(cursor))
+        return results[-len(queries) :]
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:
-            self.execute(sql, row)
+            self.defer(sql, row)
 
     def defer(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self.execute(sql, parameters)
+        if self._deferred is None:
+            self.execute(sql, parameters)
+        else:
+            self._deferred.append((sql, parameters))
 
     def notify(self, channel: str, text: str = "") -> None:
         if self.dialect == "postgresql":
-            self.execute("SELECT pg_notify(?, ?)", [channel_id(channel), text])
+            self.defer("SELECT pg_notify(?, ?)", [channel_id(channel), text])
         elif path := self._sqlite_path():
             transaction.on_commit(partial(named_pipes.notify, os.path.realpath(path), channel, text), self._alias)
+
+
+def _joined(statements: Sequence[Statement]) -> tuple[str, list[Any] | None]:
+    """Return the arguments with which a Django cursor runs all of the statements."""
+    texts = [sql for sql, _ in statements]
+    parameters = [value for _, values in statements for value in values]
+    if not parameters:
+        return "; ".join(texts), None
+    return "; ".join(map(with_percent_placeholders, texts)), parameters
+
+
+def _fetch_rows(cursor: Any) -> list[Row]:
+    rows = cursor.fetchall() if cursor.description else []
+    # psycopg2 returns binary values as memory views.
+    return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]
