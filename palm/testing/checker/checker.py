@@ -25,7 +25,9 @@ from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.repeats import Repeats
 from palm.testing.checker.state import RESULT
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
-from palm.testing.checker.workloads import Ranked, Workloads
+from palm.testing.checker.workloads.catalog import Catalog
+from palm.testing.checker.workloads.probing import Prober
+from palm.testing.checker.workloads.ranking import Ranked, ranked_workloads
 from palm.testing.explorer.descriptions import describe_faults
 from palm.testing.explorer.exploration import GC_THRESHOLDS
 from palm.testing.explorer.plan import FAULTS, Plan
@@ -108,7 +110,8 @@ class Checker:
     def __init__(self, trials: Trials, accepted: Collection[str] = (), *, only_required: bool = False) -> None:
         self._trials, self._accepted, self._only_required = trials, accepted, only_required
         self._found = Report()
-        self._workloads: Workloads | None = None
+        self._prober: Prober | None = None
+        """None during a replay."""
         self._oracles: dict[Workload, Oracle] = {}
         self._failed: list[Finding] = []
         self._queue: list[_Turn] = []
@@ -118,16 +121,16 @@ class Checker:
     def check(self, before: Sequence[Call], examples: Sequence[Call]) -> Report:
         """Check all functions, with the example calls or else with generated ones."""
         trials, probing_runs = self._trials, 0
-        self._workloads = workloads = Workloads(trials, tuple(before), examples)
+        self._prober = prober = Prober(trials, Catalog(trials.subject, examples), tuple(before))
         with suppress(OutOfBudget):
-            while self._queue or workloads.states:
-                if not workloads.states or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
+            while self._queue or prober.states:
+                if not prober.states or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
                     self._take_turn()
                     continue
                 runs = trials.runs
-                workloads.probe_next_state()
+                prober.probe_next_state()
                 probing_runs += trials.runs - runs
-                self._plan(workloads.ranked())
+                self._plan(ranked_workloads(prober.catalog))
             self._found.is_complete = True
         return self.report(trials.subject.signatures)
 
@@ -159,10 +162,10 @@ class Checker:
                 self._add_advice(report, function, problems[function])
             else:
                 report.not_checked[function] = f"it is a task of {min(problems)}, which is not checked"
-        if self._workloads and not report.errors:
+        if self._prober and not report.errors:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
         if not report.is_complete and any("the budget ended" in reason for reason in report.not_checked.values()):
-            untried = len(self._workloads.states) * len(self._trials.evidence) if self._workloads else 0
+            untried = len(self._prober.states) * len(self._trials.evidence) if self._prober else 0
             report.runs_left = max(1, sum(turn.required_runs for turn in self._required_turns) + USUAL_RUNS * untried)
             # Runs that are still to be made may reveal further ones.
             report.budget_needed_s = ceil(self._trials.spent_s * (1 + 1.5 * report.runs_left / max(1, report.runs)))
@@ -174,7 +177,7 @@ class Checker:
 
     def _callers_of(self, function: str) -> set[str]:
         """Return the functions whose calls run this one: those that enqueue it, or else itself."""
-        enqueuing = self._workloads.callers if self._workloads else {}
+        enqueuing = self._prober.catalog.callers if self._prober else {}
         found = [function]
         for task in found:
             found += sorted(enqueuing.get(task, set()).difference(found))
@@ -182,35 +185,35 @@ class Checker:
 
     def _problem_of(self, function: str) -> str:
         """Return why a function is not checked, or else ""."""
-        workloads = self._workloads
+        prober = self._prober
         oracles = [oracle for workload, oracle in self._oracles.items() if function in workload.functions]
         if gaps := [*self._trials.evidence[function].gaps, *(oracle.doubt for oracle in oracles if oracle.doubt)]:
             return gaps[0]
-        if workloads is None:
+        if prober is None:
             is_finished = self._found.is_complete
             answers = [answer for oracle in oracles for answer in oracle.serial_answers]
             own_answers = [answer for answer in answers if answer.call.function == function]
             if own_answers and all(answer.error for answer in own_answers):
                 return own_answers[0].as_reason
         else:
-            cases = workloads.cases_of(function)
+            cases = prober.catalog.cases_of(function)
             if all(case.has_failed for case in cases):
-                return workloads.problems.get(function, _OUT_OF_BUDGET)
+                return prober.catalog.problems.get(function, _OUT_OF_BUDGET)
             is_finished = (
                 any(function in workload.functions for workload, _ in self._planned)
                 and all(function not in turn.item.workload.functions for turn in self._required_turns)
-                and (workloads.has_tried_near_states or not any(case.trial.effects for case in cases))
+                and (prober.has_tried_near_states or not any(case.trial.effects for case in cases))
             )
         return self._unreached(function) if is_finished else _OUT_OF_BUDGET
 
     def _add_advice(self, report: Report, function: str, problem: str) -> None:
         """Add the lines that no call has reached, and a call to complete if other arguments could help."""
-        workloads = self._workloads
+        prober = self._prober
         if problem.startswith("no call reached"):
             report.unreached[function] = self._unreached_lines(function)
-        if workloads and (problem.startswith("no call") or problem == workloads.problems.get(function)):
-            if function in workloads.generated:
-                report.examples[function] = workloads.cases_of(function)[0].call
+        if prober and (problem.startswith("no call") or problem == prober.catalog.problems.get(function)):
+            if function in prober.catalog.generated:
+                report.examples[function] = prober.catalog.cases_of(function)[0].call
             else:  # the user's own examples are printed anyway
                 report.examples[function] = blank_call(self._trials.subject, function)
 
@@ -225,7 +228,7 @@ class Checker:
         lines: dict[str, SourceLine] = {}
         evidence = self._trials.evidence[function]
         # A replay is about one finding, whose calls need not cover the function.
-        for line, name in evidence.unreached if self._workloads or not evidence.has_written else ():
+        for line, name in evidence.unreached if self._prober or not evidence.has_written else ():
             lines.setdefault(f"{self._trials.subject.name}.{function}:unreached:{name.strip('<>')}", line)
         return {id: line for id, line in lines.items() if id not in self._accepted}
 
@@ -243,7 +246,7 @@ class Checker:
         turn = self._queue[0]  # it must still be waiting if the budget ends during its run
         item, required = turn.item, None
         if not self._is_known_to_fail(item):
-            if turn.is_optional and self._workloads and self._trials.runs + RESERVED_RUNS > self._trials.max_runs:
+            if turn.is_optional and self._prober and self._trials.runs + RESERVED_RUNS > self._trials.max_runs:
                 raise OutOfBudget
             try:
                 required = next(turn.runs, None)
@@ -275,7 +278,7 @@ class Checker:
         # The weights decide which runs are required, and `Repeats` skips those that would show nothing new.
         search, repeats = Search(run, Coverage(), faults, PAUSE_MS, pairs=False, ranks_last=False), Repeats()
         # The steps do not show what calls do in shared memory, and a replay has the time to try every timing.
-        skips_nothing = item.workload.shares_instance or self._workloads is None
+        skips_nothing = item.workload.shares_instance or self._prober is None
         waiting: list[tuple[bool, Candidate]] = []
         while True:
             repeats.add(trial)
