@@ -107,7 +107,7 @@ class Pipeline:
             return [_Command(b"BEGIN"), _Command(b"DEALLOCATE ALL"), _Command(b"COMMIT")]
         return [_Command(b"DEALLOCATE ALL")]
 
-    def _encode(self, transformer: Transformer, sql: str, parameters: Sequence[Any]) -> _Command:
+    def _encode(self, transformer: psycopg.abc.Transformer, sql: str, parameters: Sequence[Any]) -> _Command:
         if not parameters:
             self.check_for_schema_change(sql)
             return _Command(sql.encode(self._encoding))
@@ -207,7 +207,7 @@ class Pipeline:
             return cursor.fetchall() if cursor.description else []
 
 
-def _rows(transformer: Transformer, result: PGresult) -> list[Row]:
+def _rows(transformer: psycopg.abc.Transformer, result: PGresult) -> list[Row]:
     if not result.ntuples:
         return []
     transformer.set_pgresult(result)

@@ -21,6 +21,7 @@ from palm.core.route import Route
 from palm.errors import DeadlineExpired, DependencyFailed
 from palm.tasks.conditions import IS_UNDECIDED, decide
 from palm.tasks.notices import CHECK
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import FAILED_STAGE, NOWHERE, parse_queue
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column, listed_ids
 
@@ -98,14 +99,14 @@ does not depend on how many tasks wait for a key.
 """
 
 
-def unchecked(tx: TaskTransaction, first: int, *, newest: bool = False) -> list[int]:
+def unchecked(tx: TaskTransaction, first: int, *, newest: bool = False) -> Queries[list[int]]:
     """List the oldest tasks from row number `first` on that `advance` has yet to see, or else a few of the newest."""
     order = f"DESC LIMIT {MAX_NEWEST_TASKS}" if newest else f"LIMIT {MAX_SWEEP_TASKS}"
     sql = (
         "SELECT number FROM palm_tasks WHERE namespace = ? AND number >= ? AND (needs_check = 1 OR "
         f"(is_watched = 1 AND finished_at IS NOT NULL)) ORDER BY number {order}"
     )
-    return first_column(tx.execute(sql, [tx.namespace, first]))
+    return first_column((yield from query(sql, [tx.namespace, first])))
 
 
 def settle(transaction: Callable[[], AbstractContextManager[TaskTransaction]], numbers: Collection[int]) -> set[int]:
@@ -177,12 +178,14 @@ def _follow_up(tx: TaskTransaction, numbers: Collection[int]) -> set[int]:
     affected tasks that still need a check.
     """
     tx.plan_afresh()
-    tx.notify_waiting(tx.for_tasks(_unblocked_query(tx), numbers, tx.namespace))
-    affected = tx.for_tasks(
+    find_unblocked = tx.query_tasks(_unblocked_query(tx), numbers, tx.namespace)
+    find_affected = tx.query_tasks(
         f"SELECT number, server, needs_check, {IS_UNDECIDED} FROM palm_tasks "
         f"WHERE (needs_check = 1 OR run_when IS NOT NULL) AND number IN ({_AFFECTED})",
         numbers,
     )
+    unblocked, affected = tx.run(together(find_unblocked, find_affected))
+    tx.notify_waiting(unblocked)
     changed = set(decide(tx, [number for number, _, _, is_undecided in affected if is_undecided]))
     left = {number: server for number, server, needs_check, _ in affected if needs_check or number in changed}
     for server in sorted(set(left.values())):
@@ -282,28 +285,19 @@ def failed_dependents(tx: TaskTransaction, numbers: Collection[int]) -> dict[int
     return {number: parse_queue(queue).route for number, queue in rows}
 
 
-def past_deadline(tx: TaskTransaction, server: str) -> list[int]:
+def past_deadline(tx: TaskTransaction, server: str) -> Queries[list[int]]:
     """List waiting tasks whose time to start has passed."""
     sql = (
         f"SELECT number FROM palm_tasks WHERE namespace = ? AND server = ? AND {CAN_EXPIRE} AND start_by <= ? "
         f"ORDER BY start_by LIMIT {MAX_SWEEP_TASKS}"
     )
-    return first_column(tx.execute(sql, [tx.namespace, server, tx.now]))
+    return first_column((yield from query(sql, [tx.namespace, server, tx.now])))
 
 
-def servers_past_deadline(tx: TaskTransaction) -> list[str]:
+def servers_past_deadline(tx: TaskTransaction) -> Queries[list[str]]:
     """List the servers for which `past_deadline` has tasks. This costs one index lookup for each that has deadlines."""
-    sql = (
-        f"SELECT server, start_by FROM palm_tasks WHERE namespace = ? AND server > ? AND {CAN_EXPIRE} "
-        "ORDER BY server, start_by LIMIT 1"
-    )
-    late = []
-    server = ""
-    while rows := tx.execute(sql, [tx.namespace, server]):
-        [(server, start_by)] = rows
-        if start_by <= tx.now:
-            late.append(server)
-    return late
+    rows = yield from tx.first_of_each(["server"], ["start_by"], f"namespace = ? AND {CAN_EXPIRE}", tx.namespace)
+    return [server for server, start_by in rows if start_by <= tx.now]
 
 
 def expire(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import Collection
 
+from palm.tasks.queries import Queries, query
 from palm.tasks.states import FINAL_STATES
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, listed_ids
 
@@ -71,14 +72,14 @@ def decide(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
     return [*skipped, *released, *to_check]
 
 
-def decide_some(tx: TaskTransaction, first: int) -> int:
-    """Call `decide` for a batch of the tasks from row number `first` on. Returns the next call's `first`."""
+def decide_some(tx: TaskTransaction, first: int) -> Queries[tuple[list[int], int]]:
+    """Call `decide` for a batch of the tasks from row number `first` on. Returns its result and the next `first`."""
     sql = (
         f"SELECT number FROM palm_tasks WHERE namespace = ? AND number >= ? AND {IS_UNDECIDED} ORDER BY number LIMIT ?"
     )
-    numbers = first_column(tx.execute(sql, [tx.namespace, first, MAX_SWEEP_TASKS]))
-    decide(tx, numbers)
-    return numbers[-1] + 1 if len(numbers) == MAX_SWEEP_TASKS else 0
+    numbers = first_column((yield from query(sql, [tx.namespace, first, MAX_SWEEP_TASKS])))
+    changed = decide(tx, numbers)
+    return changed, numbers[-1] + 1 if len(numbers) == MAX_SWEEP_TASKS else 0
 
 
 def record_parents(tx: TaskTransaction, numbers: Collection[int]) -> None:
@@ -116,5 +117,6 @@ def _update(
     """Change those of the tasks that match and that nobody else has locked, and return them."""
     sql = f"SELECT number FROM palm_tasks WHERE {where} AND number {{numbers}} {tx.skip_changing}"
     locked = first_column(tx.for_tasks(sql, numbers))
-    tx.for_tasks(f"UPDATE palm_tasks SET {changes} WHERE number {{numbers}}", locked, *values)
+    if locked:
+        tx.defer_for_tasks(f"UPDATE palm_tasks SET {changes} WHERE number {{numbers}}", locked, *values)
     return locked

@@ -97,8 +97,8 @@ def _catch_up(table: TaskTable) -> None:
                     dispatcher_counts(table, raw),
                 )
                 servers = [server for server in table.servers(raw) if not dispatchers[server]]
-                late = [number for server in servers for number in blocking.past_deadline(tx, server)]
-                unchecked = blocking.unchecked(tx, first) if servers else []
+                late = [number for server in servers for number in tx.run(blocking.past_deadline(tx, server))]
+                unchecked = tx.run(blocking.unchecked(tx, first)) if servers else []
             if late:
                 with table.transaction() as tx:
                     unchecked += blocking.expire(tx, late)

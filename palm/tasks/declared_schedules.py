@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 from typing import Collection, NamedTuple
 
+from palm.tasks.queries import Queries, query
 from palm.tasks.requests import EnqueueOptions, NewTask
 from palm.tasks.schedules import put_schedule
 from palm.tasks.transaction import TaskTransaction
@@ -44,6 +45,7 @@ class Declarations:
         self._pending = set(names)
         self._schedules: dict[str, DeclaredSchedule] = {}
         self._new: set[str] = set()
+        self._stored: dict[str, str] = {}
         self.text = ""
 
     def add(self, schedule: DeclaredSchedule) -> None:
@@ -56,12 +58,16 @@ class Declarations:
         """Call this once the transaction of `reconcile` is committed."""
         self._new.clear()
 
+    def read(self, tx: TaskTransaction) -> Queries[None]:
+        """Read the stored schedules, for `reconcile` in the same transaction."""
+        sql = "SELECT name, declaration FROM palm_schedules WHERE namespace = ? ORDER BY name"
+        self._stored = dict[str, str]((yield from query(sql, [tx.namespace])))
+
     def reconcile(self, tx: TaskTransaction, dispatcher: str) -> None:
         """Apply the rules. Call this in the transaction of each heartbeat, after the dispatcher's row is written."""
         sql = "UPDATE palm_dispatchers SET declarations = ? WHERE id = ? AND declarations <> ?"
-        tx.execute(sql, [self.text, dispatcher, self.text])
-        sql = "SELECT name, declaration FROM palm_schedules WHERE namespace = ? ORDER BY name"
-        stored = dict[str, str](tx.execute(sql, [tx.namespace]))
+        tx.raw.defer(sql, [self.text, dispatcher, self.text])
+        stored = self._stored
         names = {schedule.name: declaration for declaration, schedule in self._schedules.items()}
         owned = {name: declaration for name, declaration in stored.items() if declaration.startswith(self._prefix)}
         owned = {name: declaration for name, declaration in owned.items() if name not in self._pending}
@@ -75,7 +81,7 @@ class Declarations:
             may_replace = name in self._new or stored.get(name) not in live
             if name not in names and owned[name] not in live:
                 sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? AND declaration = ?"
-                tx.execute(sql, [tx.namespace, name, owned[name]])
+                tx.raw.defer(sql, [tx.namespace, name, owned[name]])
             elif name in names and stored.get(name) != names[name] and may_replace:
                 put_schedule(tx.raw, tx.dialect, tx.namespace, *self._schedules[names[name]], names[name])
 

@@ -6,8 +6,12 @@ in the journal, because a new worker would otherwise begin with a fresh share.
 
 from __future__ import annotations
 
+from math import inf
+
+from palm.ports.journal import Statement
+from palm.tasks.queries import Queries
 from palm.tasks.roster import DISPATCHER_TIMEOUT_S
-from palm.tasks.transaction import TaskTransaction
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
 CATCH_UP_S = 0.1
 """How late a rate-limited task may be claimed without that delaying the next one."""
@@ -15,57 +19,75 @@ CATCH_UP_S = 0.1
 MAX_STORED_RATE = 10.0
 """The highest rate, in starts a second, that is stored. A new worker takes longer to start than such an interval."""
 
-_OF_NAME = "namespace = ? AND server = ? AND name = ?"
+_OF_SERVER = "namespace = ? AND server = ?"
+_OF_NAME = f"{_OF_SERVER} AND name = ?"
 
 
 class Rates:
-    """One dispatcher's use of the rates of its server's tasks."""
+    """One dispatcher's use of the rates of its server's tasks. A transaction calls `load` first and `store` last."""
 
     def __init__(self, server: str) -> None:
         self._server = server
         self._share_free_at: dict[str, float] = {}
-        self._workers = 0.0, 1
-        """The time of the transaction in which the workers were last counted, and their number."""
+        self._workers = 1
+        self._stored: dict[str, float] = {}
+        """The last start of each name, as `load` has read it."""
+        self._unstored: dict[str, float] = {}
+
+    def load(self, tx: TaskTransaction) -> Queries[None]:
+        """Read the last starts, and count the live workers in the journal, because they need not share a registry."""
+        key = tx.namespace, self._server
+        starts, [(workers,)] = yield [
+            (f"SELECT name, started_at FROM palm_task_rates WHERE {_OF_SERVER}", key),
+            (
+                f"SELECT COUNT(*) FROM palm_dispatchers WHERE {_OF_SERVER} AND seen_at > ?",
+                [*key, tx.now - DISPATCHER_TIMEOUT_S],
+            ),
+        ]
+        self._stored, self._unstored = dict[str, float](starts), {}
+        self._workers = max(1, workers)
 
     def next_start(self, tx: TaskTransaction, name: str, rate: float) -> float:
         """Return the time from which a task of this name may start here."""
         start = self._share_free_at.get(name, tx.now)
-        if start > tx.now or rate > MAX_STORED_RATE:
-            return start
-        rows = tx.execute(f"SELECT started_at FROM palm_task_rates WHERE {_OF_NAME}", self._key(tx, name))
+        last = self._last_start(name)
         # A start that lies far ahead was stored on a clock that has since been corrected.
-        return max([start, *(at + 1 / rate for (at,) in rows if at <= tx.now + DISPATCHER_TIMEOUT_S)])
+        if start > tx.now or rate > MAX_STORED_RATE or last > tx.now + DISPATCHER_TIMEOUT_S:
+            return start
+        return max(start, last + 1 / rate)
 
-    def spend(self, tx: TaskTransaction, name: str, rate: float) -> bool:
-        """Record the start of a task that `next_start` allows. Returns False if another worker is doing the same."""
-        if rate <= MAX_STORED_RATE and not self._store_start(tx, name, rate):
-            return False
+    def spend(self, tx: TaskTransaction, name: str, rate: float) -> None:
+        """Record the start of a task that `next_start` allows."""
+        if rate <= MAX_STORED_RATE:
+            self._unstored[name] = _caught_up(min(self._last_start(name) + 1 / rate, tx.now), tx.now)
         start = _caught_up(self._share_free_at.get(name, tx.now), tx.now)
-        self._share_free_at[name] = start + self._count_workers(tx) / rate
-        return True
+        self._share_free_at[name] = start + self._workers / rate
 
-    def _store_start(self, tx: TaskTransaction, name: str, rate: float) -> bool:
-        key = self._key(tx, name)
-        if not tx.execute(f"SELECT 1 FROM palm_task_rates WHERE {_OF_NAME}", key):
+    def store(self, tx: TaskTransaction) -> Queries[set[str]]:
+        """Store the new starts. Returns the names whose tasks must not start, because another worker was quicker."""
+        names = sorted(self._unstored)  # in one order, so that two dispatchers cannot deadlock
+        changed = yield [self._store_start(tx, name) for name in names]
+        lost = {name for name, rows in zip(names, changed, strict=True) if not rows}
+        for name in lost:
+            del self._share_free_at[name]
+        return lost
+
+    def _last_start(self, name: str) -> float:
+        return self._unstored.get(name, self._stored.get(name, -inf))
+
+    def _store_start(self, tx: TaskTransaction, name: str) -> Statement:
+        key = tx.namespace, self._server, name
+        if name not in self._stored:
             sql = "INSERT INTO palm_task_rates (namespace, server, name, started_at) VALUES (?, ?, ?, ?)"
-            return bool(tx.execute(f"{sql} ON CONFLICT DO NOTHING RETURNING 1", [*key, tx.now]))
-        locked = tx.execute(f"SELECT started_at FROM palm_task_rates WHERE {_OF_NAME} {tx.skip_locked}", key)
-        if not locked or self.next_start(tx, name, rate) > tx.now:
-            return False
-        start = _caught_up(min(locked[0][0] + 1 / rate, tx.now), tx.now)
-        tx.execute(f"UPDATE palm_task_rates SET started_at = ? WHERE {_OF_NAME}", [start, *key])
-        return True
+            return f"{sql} ON CONFLICT DO NOTHING RETURNING 1", [*key, self._unstored[name]]
+        unchanged = f"SELECT 1 FROM palm_task_rates WHERE {_OF_NAME} AND started_at = ? {tx.skip_locked}"
+        sql = f"UPDATE palm_task_rates SET started_at = ? WHERE {_OF_NAME} AND EXISTS ({unchanged}) RETURNING 1"
+        return sql, [self._unstored[name], *key, *key, self._stored[name]]
 
-    def _count_workers(self, tx: TaskTransaction) -> int:
-        """Count the live workers in the journal, because they need not share a registry."""
-        if self._workers[0] != tx.now:
-            sql = "SELECT COUNT(*) FROM palm_dispatchers WHERE namespace = ? AND server = ? AND seen_at > ?"
-            [(count,)] = tx.execute(sql, [tx.namespace, self._server, tx.now - DISPATCHER_TIMEOUT_S])
-            self._workers = tx.now, max(1, count)
-        return self._workers[1]
 
-    def _key(self, tx: TaskTransaction, name: str) -> list[str]:
-        return [tx.namespace, self._server, name]
+def max_burst(rate: float) -> int:
+    """Return how many tasks one claim can start under this rate, at most."""
+    return int(min(rate * CATCH_UP_S, MAX_SWEEP_TASKS)) + 1
 
 
 def _caught_up(due: float, now: float) -> float:

@@ -6,24 +6,24 @@ rate is skipped, at a cost that does not depend on how many of its tasks wait.
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Callable, Collection, Iterator, Mapping, NamedTuple, Sequence
+from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
-from palm.core.limits import WINDOW_BYTES
 from palm.errors import HandlerFailed, PalmError
-from palm.ports.journal import Row
 from palm.runtime.children.named import Wanted
 from palm.runtime.server_instance import ServerInstance
 from palm.tasks.declared_schedules import Declarations, DeclaredSchedule
-from palm.tasks.dispatch.claims import HAS_LIMIT, Claims, earliest_ready_at
+from palm.tasks.dispatch.claims import SIZE, Claims, earliest_ready_at, within_window
 from palm.tasks.dispatch.outcomes import Claim, Crashed, Failed, Outcome
-from palm.tasks.django_rates import Rates
+from palm.tasks.django_candidates import IS_IN_LANE, Candidate, Candidates
+from palm.tasks.django_rates import Rates, max_burst
 from palm.tasks.names import IS_DJANGO, task_name
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
-from palm.tasks.transaction import TaskTransaction
+from palm.tasks.transaction import TaskTransaction, first_column
 
 CHILD_POLL_S = 0.05
 """How often to look for the child process of a task that later ones are waiting for."""
@@ -37,10 +37,8 @@ NOT_DEPLOYED = "TaskNotDeployed"
 MAX_NAMED_TASKS = 500
 """How many tasks that release 0.4.0 has stored get their names in one transaction."""
 
-SPARE_TURNS = 256
-"""How many more tasks of a name are listed than there is room for. Some may be locked, or lack a child."""
-
-_OF_LANE = "FROM palm_tasks WHERE namespace = ? AND server = ? AND queue = ? AND state = 'ready' AND name <> ''"
+_OF_LANE = f"FROM palm_tasks WHERE {IS_IN_LANE}"
+_UNNAMED = f"FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? AND name = ''"
 
 
 class DjangoProject(NamedTuple):
@@ -53,6 +51,23 @@ class DjangoProject(NamedTuple):
 
     alias: str
     schedules: Mapping[str, str]
+
+
+@dataclass
+class _Choice:
+    """The tasks that one claim has considered so far.
+
+    Attributes:
+        starting: The tasks to claim, by row number.
+        awaited: The tasks without a child that later ones must wait for.
+        skipped: The other tasks without a child.
+        more_at: When the lane may have more tasks that can start.
+    """
+
+    starting: dict[int, Wanted] = field(default_factory=dict)
+    awaited: list[Wanted] = field(default_factory=list)
+    skipped: list[Wanted] = field(default_factory=list)
+    more_at: float = inf
 
 
 class DjangoTasks:
@@ -87,7 +102,7 @@ class DjangoTasks:
             self.declarations.add(self._loaded_schedules.popleft())
         return count > 0
 
-    def claim(self, tx: TaskTransaction, lane: Lane, first: int, count: int) -> tuple[list[Claim], int, float]:
+    def claim(self, tx: TaskTransaction, lane: Lane, first: int, count: int) -> Queries[tuple[list[Claim], int, float]]:
         """Claim up to `count` of the oldest tasks that would start at once, from row number `first` on.
 
         Returns the claims, the next `first`, and the time from which the lane may have more such tasks.
@@ -97,34 +112,32 @@ class DjangoTasks:
             if other.queue.priority > lane.queue.priority and until > tx.now:
                 return [], first, tx.now + CHILD_POLL_S
         self._childless_names.pop(lane, None)
-        head = self._claims.select_next(tx, "number, name, crashes", lane, first, count)
+        select_head = self._claims.select_next(tx, f"number, {SIZE}, name, crashes", lane, first, count)
+        head, paused = yield from together(select_head, _paused_targets(tx))
         if not head:
             return [], first, inf
-        paused = _paused_targets(tx)
-        tasks = [Wanted(name, crashes > 0) for _, name, crashes in head]
+        tasks = [Wanted(name, crashes > 0) for _, _, name, crashes in head]
         is_plain = all(task.name and task.name not in paused and not self._rate_of(task.name) for task in tasks)
         if is_plain and self.children.can_start(tasks):
-            claims = self._claims.claim_listed(tx, lane, [number for number, _, _ in head])
+            claims = yield from self._claims.claim_locked(tx, lane, first_column(within_window(head)))
             more_at = tx.now if len(head) == count or len(claims) < len(head) else inf
             return claims, claims[-1].number + 1 if claims else first, more_at
-        chosen, more_at = self._choose(tx, lane, count, paused)
-        claims = [claim for number in chosen for claim in self._claims.claim_listed(tx, lane, [number])]
+        chosen, more_at = yield from self._choose(tx, lane, count, paused)
+        claims = (yield from self._claims.claim_locked(tx, lane, chosen)) if chosen else []
+        claims.sort(key=lambda claim: chosen.index(claim.number))
         return claims, head[0][0], more_at
 
-    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> float:
+    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> Queries[float]:
         """Like `Claims.oldest_wait`, for a snoozed task with this name. Other names count only if they can start."""
         values = [tx.namespace, self._instance.name, lane.key]
-        names = [other for _, other in self._first_of_each_name(tx, values)]
+        names, paused, _ = yield from together(self._heads(tx, lane), _paused_targets(tx), self._rates.load(tx))
         # The last claim may have begun behind the tasks that are held back, so it cannot tell which they are.
-        held_back = self._held_back(tx, lane, [other for other in names if other != name])
+        held_back = self._held_back(tx, lane, [other for other in names if other != name], paused)
         if not held_back:
-            return self._claims.oldest_wait(tx, lane)
+            return (yield from self._claims.oldest_wait(lane))
         of_name = f"{_OF_LANE} AND name = ? AND holder IS NULL ORDER BY number"
-        earliest = inf
-        for other in names:
-            if other not in held_back:
-                earliest = min(earliest, earliest_ready_at(tx, of_name, [*values, other]))
-        return earliest
+        waits = [earliest_ready_at(of_name, [*values, other]) for other in names if other not in held_back]
+        return float(min((yield from together(*waits)), default=inf))
 
     def waits_for_rate(self, tx: TaskTransaction, lane: Lane, name: str, *, before: int) -> bool:
         """Whether the name has a `rate`, and a ready task that the claim of row number `before` has passed over."""
@@ -133,11 +146,9 @@ class DjangoTasks:
         sql = f"SELECT 1 {_OF_LANE} AND name = ? AND number < ? LIMIT 1"
         return bool(tx.execute(sql, [tx.namespace, self._instance.name, lane.key, name, before]))
 
-    def _held_back(self, tx: TaskTransaction, lane: Lane, names: Sequence[str]) -> set[str]:
+    def _held_back(self, tx: TaskTransaction, lane: Lane, names: Sequence[str], paused: set[str]) -> set[str]:
         """Return those of the names whose tasks cannot start now, because of a pause, a rate or a missing child."""
-        if not names:
-            return set()
-        held_back = _paused_targets(tx) | self._childless_names.get(lane, set())
+        held_back = paused | self._childless_names.get(lane, set())
         for name in names:
             rate = self._rate_of(name)
             if rate and self._rates.next_start(tx, name, rate) > tx.now:
@@ -148,101 +159,100 @@ class DjangoTasks:
         options = self.children.options_of(name)
         return options.rate if options else 0.0
 
-    def _choose(self, tx: TaskTransaction, lane: Lane, count: int, paused: Collection[str]) -> tuple[list[int], float]:
+    def _choose(
+        self, tx: TaskTransaction, lane: Lane, count: int, paused: Collection[str]
+    ) -> Queries[tuple[list[int], float]]:
         """Lock the oldest tasks that may start, and have children prepared for those that lack one. Returns the row
         numbers, and the time to look again.
         """
-        more_at = tx.now if self._add_names(tx, "AND state = 'ready' ORDER BY number") else inf
-        values = [tx.namespace, self._instance.name, lane.key]
-        heads: list[tuple[float, int, str]] = []
-        turns: dict[str, Iterator[Row]] = {}
-        childless = self._childless_names[lane] = set()
+        choice = _Choice()
+        add_names = self._add_names(tx, "AND state = 'ready' ORDER BY number")
+        has_named, heads, _ = yield from together(add_names, self._heads(tx, lane), self._rates.load(tx))
+        if has_named:
+            choice.more_at = tx.now
+            heads = yield from self._heads(tx, lane)
+        heads = {name: number for name, number in heads.items() if name not in paused}
+        candidates = Candidates(tx, self._instance.name, lane, heads)
+        for name in list(heads):
+            self._drop_if_over_rate(tx, name, candidates, choice)
+        if lane in self._claims.plain_turn_at:
+            yield from candidates.order_by_turn(self._claims.plain_turn_at[lane], count)
+        yield from self._fill(tx, candidates, choice, count)
 
-        def add_next(name: str, number: int) -> None:
-            """Add the name's next task to `heads`: the first from this row number on, unless tasks take turns."""
-            if head := next(turns[name], None) if name in turns else (0.0, number):
-                heapq.heappush(heads, (head[0], head[1], name))
-
-        for number, name in self._first_of_each_name(tx, values):
-            if name in paused:
-                continue
-            if lane in self._claims.plain_turn_at:
-                turns[name] = iter(self._turns_of(tx, lane, name, count + SPARE_TURNS))
-            add_next(name, number)
-        numbers, starting, awaited, skipped = list[int](), list[Wanted](), list[Wanted](), list[Wanted]()
-        while heads and len(starting) + len(awaited) < count:
-            _, number, name = heapq.heappop(heads)
-            rate = self._rate_of(name)
-            if rate and (start := self._rates.next_start(tx, name, rate)) > tx.now:
-                more_at = min(more_at, start)
-                continue
-            # Once a task that has crashed finds no child, look only for those of its name that have not crashed.
-            also = "AND crashes = 0" if skipped.count(Wanted(name, True)) >= count else ""
-            sql = f"SELECT number, crashes, start_by {_OF_LANE} AND name = ? AND number >= ? AND holder IS NULL {also}"
-            if not (rows := tx.execute(f"{sql} ORDER BY number LIMIT 1 {tx.skip_locked}", [*values, name, number])):
-                continue
-            [(found, crashes, start_by)] = rows
-            if found > number:
-                add_next(name, found)
-                continue
-            task = Wanted(name, crashes > 0)
-            if not awaited and self.children.can_start([*starting, task]):
-                has_expired = not crashes and start_by is not None and start_by <= tx.now  # its claim will fail
-                if rate and not has_expired and not self._rates.spend(tx, name, rate):
-                    more_at = min(more_at, tx.now + CHILD_POLL_S)
-                    continue
-                numbers.append(number)
-                starting.append(task)
-            elif self.children.is_awaited(task):
-                awaited.append(task)
-            else:
-                skipped.append(task)
-                childless.add(name)
-                if not crashes:
-                    continue
-            add_next(name, number + 1)
+        lost = yield from self._rates.store(tx)
+        starting = {number: task for number, task in choice.starting.items() if task.name not in lost}
+        awaited, skipped = choice.awaited, choice.skipped
+        self._childless_names[lane] = {task.name for task in skipped}
         if awaited:
             self._awaited_until[lane] = tx.now + SKIPPED_POLL_S
         if awaited or skipped:
-            more_at = min(more_at, tx.now + (CHILD_POLL_S if awaited else SKIPPED_POLL_S))
-            self._instance.host.submit(partial(self.children.prepare, [*starting, *awaited, *skipped]))
-        return numbers, tx.now if numbers else more_at
+            self._instance.host.submit(partial(self.children.prepare, [*starting.values(), *awaited, *skipped]))
+        if starting:
+            return list(starting), tx.now
+        if awaited or lost:
+            return [], min(choice.more_at, tx.now + CHILD_POLL_S)
+        return [], min(choice.more_at, tx.now + SKIPPED_POLL_S if skipped else inf)
 
-    def _turns_of(self, tx: TaskTransaction, lane: Lane, name: str, count: int) -> list[Row]:
-        """List the name's next tasks in the order of `Claims.select_next`: the start of each wait, and the row."""
-        of_name, values = f"{_OF_LANE} AND name = ?", [tx.namespace, self._instance.name, lane.key, name]
-        limited = tx.execute(
-            f"SELECT due_at, number {of_name} AND resume_stage = ? AND {HAS_LIMIT} ORDER BY due_at, number LIMIT ?",
-            [*values, lane.stage, lane.key, count],
-        )
-        plain_turn_at = self._claims.plain_turn_at[lane]
-        if len(limited) == count and limited[-1][0] < plain_turn_at:
-            return limited  # the search for the others may read all tasks with a limit
-        plain = tx.execute(f"SELECT number {of_name} AND key_limit IS NULL ORDER BY number LIMIT ?", [*values, count])
-        return sorted([*limited, *((plain_turn_at, number) for (number,) in plain)])
+    def _fill(self, tx: TaskTransaction, candidates: Candidates, choice: _Choice, count: int) -> Queries[None]:
+        """Consider tasks in order, until `count` of them can start or are awaited."""
+        # One more than a rate allows, in case the first is locked.
+        limits = {name: max_burst(rate) + 1 for name in candidates.heads if (rate := self._rate_of(name))}
+        while candidates.heads and (room := count - len(choice.starting) - len(choice.awaited)):
+            skipped_before = len(choice.skipped)
+            for task in (yield from candidates.lock_next(room, limits)):
+                self._consider(tx, task, candidates, choice)
+                # Once enough tasks that have crashed find no child, look only for the others of their name.
+                if choice.skipped.count(Wanted(task.name, True)) >= count:
+                    candidates.without_crashed.add(task.name)
+            if candidates.is_exhausted and len(choice.skipped) == skipped_before:
+                return
 
-    def _first_of_each_name(self, tx: TaskTransaction, values: Sequence[str]) -> list[tuple[int, str]]:
+    def _consider(self, tx: TaskTransaction, candidate: Candidate, candidates: Candidates, choice: _Choice) -> None:
+        number, name, crashes, start_by = candidate
+        if name not in candidates.heads or (crashes and name in candidates.without_crashed):
+            return
+        task = Wanted(name, crashes > 0)
+        if not choice.awaited and self.children.can_start([*choice.starting.values(), task]):
+            # A child may have loaded the task, and so its rate, only just now.
+            if self._drop_if_over_rate(tx, name, candidates, choice):
+                return
+            choice.starting[number] = task
+            has_expired = not crashes and start_by is not None and start_by <= tx.now  # its claim will fail
+            if (rate := self._rate_of(name)) and not has_expired:
+                self._rates.spend(tx, name, rate)
+                self._drop_if_over_rate(tx, name, candidates, choice)
+        elif self.children.is_awaited(task):
+            choice.awaited.append(task)
+        else:
+            choice.skipped.append(task)
+            if not crashes:
+                del candidates.heads[name]
+
+    def _drop_if_over_rate(self, tx: TaskTransaction, name: str, candidates: Candidates, choice: _Choice) -> bool:
+        """Stop considering the name if it must wait for its rate, and return whether it must."""
+        rate = self._rate_of(name)
+        start = self._rates.next_start(tx, name, rate) if rate else tx.now
+        if start <= tx.now:
+            return False
+        choice.more_at = min(choice.more_at, start)
+        del candidates.heads[name]
+        return True
+
+    def _heads(self, tx: TaskTransaction, lane: Lane) -> Queries[dict[str, int]]:
         """Return the row number of each name's oldest ready task. This costs one index lookup for each name."""
-        heads = [(0, "")]
-        sql = f"SELECT number, name {_OF_LANE} AND name > ? ORDER BY name, number LIMIT 1"
-        while rows := tx.execute(sql, [*values, heads[-1][1]]):
-            heads += rows
-        return heads[1:]
+        values = tx.namespace, self._instance.name, lane.key
+        return dict[str, int]((yield from tx.first_of_each(["name"], ["number"], IS_IN_LANE, *values)))
 
-    def name_stored_tasks(self, tx: TaskTransaction) -> None:
-        """Give names to some of the tasks that release 0.4.0 has stored."""
-        self._add_names(tx, "ORDER BY state DESC, number DESC")
+    def name_stored_tasks(self, tx: TaskTransaction) -> Queries[None]:
+        """Give names to some of the tasks that release 0.4.0 has stored. The first round trip takes no lock."""
+        clauses = "ORDER BY state DESC, number DESC"
+        if (yield from query(f"SELECT number {_UNNAMED} {clauses} LIMIT 1", [tx.namespace, self._instance.name])):
+            yield from self._add_names(tx, clauses)
 
-    def _add_names(self, tx: TaskTransaction, clauses: str) -> bool:
-        sql = (
-            f"SELECT number, LENGTH(payload) FROM palm_tasks WHERE {IS_DJANGO} AND namespace = ? AND server = ? "
-            f"AND name = '' {clauses} LIMIT {MAX_NAMED_TASKS} {tx.skip_locked}"
-        )
-        numbers, room = [], WINDOW_BYTES
-        for number, size in tx.execute(sql, [tx.namespace, self._instance.name]):
-            if room > 0:
-                numbers.append(number)
-                room -= size
+    def _add_names(self, tx: TaskTransaction, clauses: str) -> Queries[bool]:
+        sql = f"SELECT number, LENGTH(payload) {_UNNAMED} {clauses} LIMIT {MAX_NAMED_TASKS} {tx.skip_locked}"
+        unnamed = yield from query(sql, [tx.namespace, self._instance.name])
+        numbers = first_column(within_window(unnamed))
         route = f"{self._instance.name}.run"
         rows = tx.for_tasks("SELECT payload, number FROM palm_tasks WHERE number {numbers}", numbers)
         names = [(task_name(route, payload), number) for payload, number in rows]
@@ -267,9 +277,10 @@ class DjangoTasks:
                 self._instance.host.submit(partial(self.children.report_end, _name_of(outcome.claim), outcome.claim.id))
 
 
-def _paused_targets(tx: TaskTransaction) -> set[str]:
+def _paused_targets(tx: TaskTransaction) -> Queries[set[str]]:
     sql = "SELECT target FROM palm_task_pauses WHERE namespace = ?"
-    return {target for (target,) in tx.execute(sql, [tx.namespace])}
+    rows = yield from query(sql, [tx.namespace])
+    return {target for (target,) in rows}
 
 
 def _name_of(claim: Claim) -> str:

@@ -76,15 +76,19 @@ class Insertion:
     def may_add_nothing(self) -> bool:
         return self.can_be_absorbed or all(task.id for task in self._tasks)
 
-    def run(self, tx: Transaction) -> list[str]:
-        """Add the tasks, and return the id that stands for each."""
+    def run(self, tx: Transaction, *, defers: bool = False) -> list[str]:
+        """Add the tasks, and return the id that stands for each. With `defers`, use `Transaction.defer`."""
         found: list[Row] = []
         if self.can_be_absorbed:
             self._lock(tx)
             found = tx.execute(*self.lookup())
         ids, statements = self.statements(found)
         for sql, rows in statements:
-            tx.executemany(sql, rows)
+            if defers:
+                for row in rows:
+                    tx.defer(sql, row)
+            else:
+                tx.executemany(sql, rows)
         if self._dialect == "sqlite":
             tx.notify(self._channel, f"{CHECK} 0" if self._request.is_blocked else "")
         return ids

@@ -7,6 +7,7 @@ import time
 from math import inf
 from typing import Callable, Collection, Mapping, NamedTuple
 
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.transaction import TaskTransaction
 
@@ -85,8 +86,8 @@ class Roster:
         function = lane.target.function
         return any(other.can_claim(lane) and function not in other.failing for other in self.others.values())
 
-    def read(self, tx: TaskTransaction) -> None:
-        rows = tx.execute(
+    def read(self, tx: TaskTransaction) -> Queries[None]:
+        rows = yield from query(
             "SELECT id, server, seen_at, exits_at, claimable, failing FROM palm_dispatchers "
             "WHERE namespace = ? AND id <> ? ORDER BY id",
             [tx.namespace, self._dispatcher],
@@ -103,25 +104,25 @@ class Roster:
         claimable: Claimable,
         failing: Collection[str],
         missing: Mapping[str, str],
-    ) -> bool:
+    ) -> Queries[bool]:
         """Record that this dispatcher is alive, and read the others. Returns False if the journal did not list it.
 
         `missing` has the error of each route whose tasks are waiting for a function that no instance has.
         """
         # If the table is locked, wait here. An idle dispatcher would otherwise take the blocked ones for dead.
-        tx.execute("UPDATE palm_tasks SET crashes = 0 WHERE number = 0")
+        tx.raw.defer("UPDATE palm_tasks SET crashes = 0 WHERE number = 0")
         values = [tx.now, *map(json.dumps, (claimable, sorted(failing), missing)), self._dispatcher]
-        was_listed = tx.execute(
+        update = query(
             "UPDATE palm_dispatchers SET seen_at = ?, claimable = ?, failing = ?, missing = ? WHERE id = ? RETURNING 1",
             values,
         )
+        was_listed, _ = yield from together(update, self.read(tx))
         if not was_listed:
-            tx.execute(
+            tx.raw.defer(
                 "INSERT INTO palm_dispatchers (seen_at, claimable, failing, missing, id, namespace, server, functions, "
                 "machine) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
                 [*values, tx.namespace, self._server, json.dumps(sorted(functions)), self._machine],
             )
-        self.read(tx)
         now, before = time.monotonic(), self._silences
         # A long gap between this dispatcher's own heartbeats means that the journal has stalled, perhaps for all.
         gap_s = now - self._observed_at if now - self._observed_at <= 2 * HEARTBEAT_INTERVAL_S else HEARTBEAT_INTERVAL_S
@@ -157,7 +158,7 @@ class Roster:
     def remove(self, tx: TaskTransaction, dead: Mapping[str, float]) -> None:
         """Remove dispatchers, except those that have sent another heartbeat."""
         for id, seen_at in dead.items():
-            tx.execute(
+            tx.raw.defer(
                 "DELETE FROM palm_dispatchers WHERE id IN "
                 f"(SELECT id FROM palm_dispatchers WHERE id = ? AND seen_at = ? {tx.skip_locked})",
                 [id, seen_at],

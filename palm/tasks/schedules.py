@@ -19,10 +19,11 @@ from palm.core.pickling import accept_older_pickles
 from palm.core.route import Route
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
-from palm.ports.journal import Dialect, Journal, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Transaction
 from palm.tasks.insertion import Insertion
 from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import SCHEDULE_KEY, parse_queue
 from palm.tasks.requests import EnqueueOptions, NewTask, TaskId, check_id, index_probe
 from palm.tasks.transaction import TaskTransaction
@@ -165,7 +166,8 @@ def put_schedule(
     stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload, declaration
     for sql, rows in index_probe(dialect, namespace, queue):
         tx.executemany(sql, rows)
-    correct_schedules(tx, namespace, queue.server, time.time())
+    tasks = TaskTransaction(tx, dialect, namespace)
+    tasks.run(correct_schedules(tasks, queue.server))
     tx.execute(
         "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, keep_s, "
         "metadata, payload_form, payload, declaration) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
@@ -199,10 +201,10 @@ def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, 
     }
 
 
-def next_schedule_at(tx: TaskTransaction, server: str, declared: str) -> float:
+def next_schedule_at(tx: TaskTransaction, server: str, declared: str) -> Queries[float]:
     """Return the time of the next firing of any of the server's schedules, or infinity if it has none."""
     sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_IS_FIRED_HERE}"
-    [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP, declared, len(declared)])
+    [(next_at,)] = yield from query(sql, [tx.namespace, server, server + _NO_OVERLAP, declared, len(declared)])
     return inf if next_at is None else float(next_at)
 
 
@@ -211,43 +213,53 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str) -> No
     still gets only one task.
     """
     namespace, now = tx.namespace, tx.now
-    for name, cron, timezone, due_at, stored_server, last_task, queue, keep_s, metadata, form, payload in tx.execute(
+    due = tx.execute(
         "SELECT name, cron, timezone, next_at, server, last_task, queue, keep_s, metadata, payload_form, payload "
         f"FROM palm_schedules WHERE {_IS_FIRED_HERE} AND next_at <= ? ORDER BY name {tx.skip_locked}",
         [namespace, server, server + _NO_OVERLAP, declared, len(declared), now],
-    ):
-        try:
-            next_at = next_firing(cron, timezone, now)
-        except BadRequest as error:
-            log.error("cannot enqueue the task of schedule %r: %s", name, error)
-            next_at = now + RETRY_DELAY_S
-        else:
-            key = None if stored_server == server else SCHEDULE_KEY + name
-            if key is None or not tx.execute(_IS_BUSY, [namespace, key, namespace, key, namespace, last_task or ""]):
-                last_task = _task_id(name, due_at)
-                request = EnqueueOptions(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
-                Insertion(tx.dialect, namespace, request, [NewTask(last_task, form, payload)]).run(tx.raw)
-                tx.remind(server, f"{CHECK} 0" if key else "")  # in case this dispatcher gets no notifications
-        sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
-        tx.execute(sql, [next_at, last_task, namespace, name])
+    )
+    tx.run(together(*(_fire(tx, server, schedule) for schedule in due)))
 
 
-def correct_schedules(tx: Transaction, namespace: str, server: str, now: float) -> None:
+def _fire(tx: TaskTransaction, server: str, schedule: Row) -> Queries[None]:
+    name, cron, timezone, due_at, stored_server, last_task, queue, keep_s, metadata, form, payload = schedule
+    namespace = tx.namespace
+    key = None if stored_server == server else SCHEDULE_KEY + name
+    # A schedule that may overlap waits for the round trip too, so that the tasks are added in the order of the names.
+    busy = yield [] if key is None else [(_IS_BUSY, [namespace, key, namespace, key, namespace, last_task or ""])]
+    try:
+        next_at = next_firing(cron, timezone, tx.now)
+    except BadRequest as error:
+        log.error("cannot enqueue the task of schedule %r: %s", name, error)
+        next_at = tx.now + RETRY_DELAY_S
+    else:
+        if not any(busy):
+            last_task = _task_id(name, due_at)
+            request = EnqueueOptions(parse_queue(queue), keep_s, metadata=metadata or b"", key=key)
+            Insertion(tx.dialect, namespace, request, [NewTask(last_task, form, payload)]).run(tx.raw, defers=True)
+            tx.remind(server, f"{CHECK} 0" if key else "")  # in case this dispatcher gets no notifications
+    sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
+    tx.raw.defer(sql, [next_at, last_task, namespace, name])
+
+
+def correct_schedules(tx: TaskTransaction, server: str) -> Queries[None]:
     """Move back each schedule that would skip a firing, because its next one was computed on a clock that was ahead.
 
-    The latest heartbeat counts as the time if it is ahead of `now`. Otherwise a machine whose clock is behind would
+    The latest heartbeat counts as the time if it is ahead of ours. Otherwise a machine whose clock is behind would
     make the others repeat their firings.
     """
-    where, key = _OF_SERVER, [namespace, server, server + _NO_OVERLAP]
-    for cron, timezone, next_at, seen_at in tx.execute(
+    where, key = _OF_SERVER, [tx.namespace, server, server + _NO_OVERLAP]
+    rows = yield from query(
         f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {where}) "
         f"FROM palm_schedules WHERE {where} GROUP BY cron, timezone ORDER BY cron, timezone",
         key * 2,
-    ):
-        now = max(now, seen_at or 0)
+    )
+    for cron, timezone, next_at, seen_at in rows:
+        now = max(tx.now, seen_at or 0)
         with suppress(BadRequest):  # `enqueue_due_schedules` logs it
             if next_at > (latest := next_firing(cron, timezone, now + CLOCK_TOLERANCE_S)):
-                tx.execute(
+                tx.remind(server, "")  # to find the new firing
+                tx.raw.defer(
                     f"UPDATE palm_schedules SET next_at = ? WHERE {where} "
                     "AND cron = ? AND timezone = ? AND next_at > ?",
                     [next_firing(cron, timezone, now), *key, cron, timezone, latest],

@@ -9,8 +9,9 @@ from typing import Any, Collection, Iterator, Mapping, Sequence
 from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
-from palm.ports.journal import Dialect, Journal, Row, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
 from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, lane_tag, work_channel
+from palm.tasks.queries import Queries, Result, query
 from palm.tasks.records import Lane, encode_error
 
 MAX_SWEEP_TASKS = 2_000
@@ -50,19 +51,36 @@ class TaskTransaction:
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
         self.skip_changing = "" if dialect == "sqlite" else "FOR NO KEY UPDATE SKIP LOCKED"
 
+    def run(self, queries: Queries[Result]) -> Result:
+        """Run the statements that `queries` yields, and return its result."""
+        try:
+            statements = next(queries)
+            while True:
+                statements = queries.send(self.raw.execute_batch(statements))
+        except StopIteration as stop:
+            result: Result = stop.value
+            return result
+
     def for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> list[Row]:
         """Run `sql` for the tasks with the given row numbers.
 
         Each marker `{numbers}` in `sql` is replaced by a test for those numbers, as in `WHERE number {numbers}`. The
         tests take the last parameters, so the markers must come after every `?` in `sql`.
         """
-        return self.execute(*self._with_numbers(sql, numbers, values)) if numbers else []
+        return self.execute(*self.with_numbers(sql, numbers, *values)) if numbers else []
 
     def defer_for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> None:
         """Like `for_tasks`, but through `Transaction.defer`."""
-        self.raw.defer(*self._with_numbers(sql, numbers, values))
+        self.raw.defer(*self.with_numbers(sql, numbers, *values))
 
-    def _with_numbers(self, sql: str, numbers: Collection[int], values: Sequence[object]) -> tuple[str, list[object]]:
+    def query_tasks(self, sql: str, numbers: Collection[int], *values: object) -> Queries[list[Row]]:
+        """Like `for_tasks`, but it can share its round trip."""
+        if not numbers:
+            return []
+        return (yield from query(*self.with_numbers(sql, numbers, *values)))
+
+    def with_numbers(self, sql: str, numbers: Collection[int], *values: object) -> Statement:
+        """Return the statement that `for_tasks` runs."""
         listed = ",".join(map(str, sorted(numbers)))
         if self.dialect == "sqlite":
             test, listed = "IN (SELECT value FROM json_each(?))", f"[{listed}]"
@@ -73,6 +91,24 @@ class TaskTransaction:
     def is_among(self, query: str) -> str:
         """Return the test `IN (query)` in a form that PostgreSQL answers with one index lookup for each row of it."""
         return f"IN ({query})" if self.dialect == "sqlite" else f"= ANY(ARRAY({query}))"
+
+    def first_of_each(
+        self, group: Sequence[str], then: Sequence[str], where: str, *values: object
+    ) -> Queries[list[Row]]:
+        """Return the columns `group` and `then` of each group's first matching task, in the order of those columns.
+
+        An index must have that order. The query then costs one lookup for each group (a loose index scan).
+        """
+        columns = ", ".join([*group, *then])
+        matching = f"SELECT number FROM palm_tasks WHERE {where}"
+        last_group = ", ".join(f"(SELECT {column} FROM palm_tasks WHERE number = head.task)" for column in group)
+        heads = (
+            f"WITH RECURSIVE head (task) AS (SELECT ({matching} ORDER BY {columns} LIMIT 1) UNION ALL "
+            f"SELECT ({matching} AND ({', '.join(group)}) > ({last_group}) ORDER BY {columns} LIMIT 1) "
+            "FROM head WHERE task IS NOT NULL) SELECT task FROM head"
+        )
+        rows = yield from query(f"SELECT {columns} FROM palm_tasks WHERE number {self.is_among(heads)}", values * 2)
+        return sorted(rows)
 
     def prefer_indexes(self) -> None:
         """Make PostgreSQL use indexes. The statistics of a queue are always out of date, and a plan that trusts them
@@ -111,8 +147,14 @@ class TaskTransaction:
         """Apply the SQL assignments `changes`, which make tasks ready or delayed, and notify their dispatchers. Returns
         the numbers of the tasks that matched `where`.
         """
+        return self.run(self.change_waiting(changes, numbers, *values, where=where))
+
+    def change_waiting(
+        self, changes: str, numbers: Collection[int], *values: object, where: str = "TRUE"
+    ) -> Queries[list[int]]:
+        """Like `update_waiting`, but it can share its round trip."""
         sql = f"UPDATE palm_tasks SET {changes} WHERE {where} AND number {{numbers}} RETURNING {WAITING}"
-        rows = self.for_tasks(sql, numbers, *values)
+        rows = yield from self.query_tasks(sql, numbers, *values)
         self.notify_waiting(rows)
         return first_column(rows)
 

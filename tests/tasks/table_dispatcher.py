@@ -71,7 +71,7 @@ class TableDispatcher:
 
     def beat(self) -> None:
         with self.transaction() as tx:
-            self.roster.beat(tx, [], {}, [], {})
+            tx.run(self.roster.beat(tx, [], {}, [], {}))
 
     def settle(self, numbers: list[int]) -> None:
         blocking.settle(self.transaction, numbers)
@@ -103,8 +103,8 @@ class TableDispatcher:
                     must_scan = True
         with self.transaction() as tx:
             if must_scan:
-                self.lanes.scan(tx)
-                self.timer.scan(tx)
+                tx.run(self.lanes.scan(tx))
+                tx.run(self.timer.scan(tx))
             self.timer.fire(tx)
-            unchecked = blocking.unchecked(tx, min(check_from)) if check_from else []
+            unchecked = tx.run(blocking.unchecked(tx, min(check_from))) if check_from else []
         self.settle(unchecked)

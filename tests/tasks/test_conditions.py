@@ -196,9 +196,9 @@ def test_earlier_release_runs_a_snoozed_task_after_a_rollback(site: Site, releas
         dispatcher = TableDispatcher(journal, site.client._palm_core.namespace, "front", "new")
         dispatcher.work()
         with dispatcher.transaction() as tx:
-            [claim] = dispatcher.lanes.claim(tx, *dispatcher.lanes.pending, 1)
+            [claim] = tx.run(dispatcher.lanes.claim(tx, *dispatcher.lanes.pending, 1))
             snooze = Failed(claim, palm.HandlerFailed(kind=SNOOZED, text=""), StoredRetry(0, 0, 0, None))
-            dispatcher.claims.record(tx, [snooze], lambda lane: "front")
+            tx.run(dispatcher.claims.record(tx, [snooze], lambda lane: "front"))
             dispatcher.roster.leave(tx, holds_claims=False)
     site.start("front", released)
     assert task.result() is not None

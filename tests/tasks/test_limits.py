@@ -109,7 +109,7 @@ def test_claim_in_turn_reads_few_rows_of_many_tenants(postgres_url: str) -> None
         with task_transaction(journal, "palm") as tx:
             claims.plain_turn_at[lane] = tx.now
             [(before,)] = tx.execute(ROWS_READ)
-            assert claims.select_next(tx, "number", lane, 0, 2) == [(2_000,), (1_999,)]
+            assert tx.run(claims.select_next(tx, "number", lane, 0, 2)) == [(2_000,), (1_999,)]
             assert tx.execute(ROWS_READ)[0][0] - before < 20
 
 
@@ -125,7 +125,7 @@ def test_queueing_snoozed_tasks_reads_few_rows_of_a_backlog(postgres_url: str) -
         with dispatcher.transaction() as tx:
             [(before,)] = tx.execute(ROWS_READ)
             dispatcher.timer.queue_snoozed(tx)
-            assert blocking.servers_past_deadline(tx) == []
+            assert tx.run(blocking.servers_past_deadline(tx)) == []
             assert tx.execute(ROWS_READ)[0][0] - before < 300
             assert tx.execute("SELECT MIN(number) FROM palm_tasks WHERE state = 'ready' AND number > 2000") == [(4000,)]
 
@@ -144,8 +144,10 @@ def sqlite_steps_for_tasks_among(tenants: int) -> int:
         database.raw.set_progress_handler(lambda: steps.append(1), 1)
         for _ in range(5):
             with dispatcher.transaction() as tx:
-                [claim] = dispatcher.lanes.claim(tx, Lane(queue_for("mail.send", 0).key), 1)
-                ended = dispatcher.claims.record(tx, [Finished(claim, (b"",), "", 1, False)], lambda lane: "mail")
+                [claim] = tx.run(dispatcher.lanes.claim(tx, Lane(queue_for("mail.send", 0).key), 1))
+                ended = tx.run(
+                    dispatcher.claims.record(tx, [Finished(claim, (b"",), "", 1, False)], lambda lane: "mail")
+                )
             dispatcher.settle(ended)
             dispatcher.work()
     return len(steps)

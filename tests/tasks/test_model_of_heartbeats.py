@@ -65,7 +65,7 @@ def test_dispatcher_is_removed_exactly_when_it_counts_as_dead(journal: Journal, 
     def beat(other: Other) -> None:
         other.seen_at, other.silent_s = Clock.now, None
         with transaction(journal) as tx:
-            other.roster.beat(tx, [], {}, [], {})
+            tx.run(other.roster.beat(tx, [], {}, [], {}))
 
     for _ in range(40):
         gap_s = rng.choice([1, 2, 2, 2, 2, 4, 40])
@@ -96,7 +96,7 @@ def test_dispatcher_is_removed_exactly_when_it_counts_as_dead(journal: Journal, 
                 with transaction(journal) as tx:
                     other.roster.leave(tx, holds_claims=True)
         with transaction(journal) as tx:
-            observer.beat(tx, [], {}, [], {})
+            tx.run(observer.beat(tx, [], {}, [], {}))
             observer.remove(tx, dead)
             listed = {id for (id,) in tx.execute("SELECT id FROM palm_dispatchers WHERE id <> 'observer'")}
         for id, other in list(others.items()):
@@ -152,9 +152,10 @@ def test_declared_schedules_are_those_of_the_live_workers(journal: Journal, seed
         worker = workers[-1] if is_new else rng.choice(workers)
         worker.seen_at = Clock.now
         with transaction(journal) as tx:
-            Roster("django", worker.id, "").beat(tx, [], {}, [], {})
+            tx.run(Roster("django", worker.id, "").beat(tx, [], {}, [], {}))
+            tx.run(worker.declarations.read(tx))
             worker.declarations.reconcile(tx, worker.id)
-            fires = next_schedule_at(tx, "django", worker.declarations.text) < inf
+            fires = tx.run(next_schedule_at(tx, "django", worker.declarations.text)) < inf
         worker.declarations.on_committed()
 
         for name, cron in worker.crons.items():
@@ -191,18 +192,22 @@ def test_workers_with_a_backlog_start_tasks_at_their_rate(journal: Journal, seed
     rates, starts = {"a": rng.choice([1, 2, 4]), "b": 0.5}, {"a": [], "b": []}
     with transaction(journal) as tx:
         for id in workers:
-            Roster("django", id, "").beat(tx, [], {}, [], {})
-        Roster("other", "other", "").beat(tx, [], {}, [], {})
+            tx.run(Roster("django", id, "").beat(tx, [], {}, [], {}))
+        tx.run(Roster("other", "other", "").beat(tx, [], {}, [], {}))
     idle_step = rng.randrange(50)
     for step in range(round(7 / poll_s)):
         Clock.now += 2 if step == idle_step else poll_s  # unused time is not saved up for a burst
         if rng.random() < 0.03:  # a restart
             workers[rng.choice(list(workers))] = Rates("django")
         with transaction(journal) as tx:
+            for worker in workers.values():  # all read before any writes, as concurrent transactions can
+                tx.run(worker.load(tx))
             for worker in workers.values():
-                for name, rate in rates.items():
-                    if worker.next_start(tx, name, rate) <= tx.now and worker.spend(tx, name, rate):
-                        starts[name].append(tx.now)
+                allowed = {name for name, rate in rates.items() if worker.next_start(tx, name, rate) <= tx.now}
+                for name in allowed:
+                    worker.spend(tx, name, rates[name])
+                for name in allowed - tx.run(worker.store(tx)):
+                    starts[name].append(tx.now)
     for name, rate in rates.items():
         *gaps, _ = sorted(later - earlier for earlier, later in pairwise(starts[name]))
         assert 1 / rate - CATCH_UP_S <= gaps[0] and gaps[-1] == 1 / rate

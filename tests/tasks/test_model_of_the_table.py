@@ -88,6 +88,7 @@ class NotifyingJournal:
     """A journal that passes the text of each notification to its `listeners` at once, at the commit."""
 
     def __init__(self, journal: Journal) -> None:
+        self.read = journal.read
         self.journal, self.dialect, self.url, self.failures = journal, journal.dialect, journal.url, ()
         self.listeners: list[Callable[[str, str], None]] = []
 
@@ -374,7 +375,7 @@ class Namespace:
             self.plain.lanes_claimed_in_batches.add(like.lane)
         dispatcher.claims.serial += 1
         with dispatcher.transaction() as tx:
-            claims = dispatcher.lanes.claim(tx, lane, wanted) if lane in dispatcher.lanes.pending else []
+            claims = tx.run(dispatcher.lanes.claim(tx, lane, wanted)) if lane in dispatcher.lanes.pending else []
         tasks = [task for task in ready[:wanted] if not self.plain.is_late(task)]
         if len(tasks) < len(ready[:wanted]):
             reach("a claim finds an expired task")
@@ -406,7 +407,7 @@ class Namespace:
 
     def record(self, dispatcher: TableDispatcher, outcomes: list[Outcome]) -> None:
         with dispatcher.transaction() as tx:
-            to_settle = dispatcher.claims.record(tx, outcomes, lambda lane: lane.target.server)
+            to_settle = tx.run(dispatcher.claims.record(tx, outcomes, lambda lane: lane.target.server))
         dispatcher.settle(to_settle)
 
     def release(self, claim: Claim) -> None:
@@ -579,7 +580,7 @@ class Namespace:
         claims = {claim: task for claim, (dispatcher, task) in self.held.items() if dispatcher is old}
         running = [task for task in claims.values() if task.state == "running"]
         with old.transaction() as tx:
-            listed = old.claims.held(tx)
+            listed = tx.run(old.claims.held(tx))
             assert {id for id in listed if listed[id]} == {task.claim.claim_id for task in running}
             if how != "die":
                 old.claims.interrupt(tx, [claim.claim_id for claim in claims], "it hung" if how == "hang" else "")
@@ -599,7 +600,7 @@ class Namespace:
     def release_suspects(self) -> None:
         for dispatcher in self.dispatchers[: len(SERVERS)]:
             with dispatcher.transaction() as tx:
-                dispatcher.claims.release_suspect(tx)
+                tx.run(dispatcher.claims.release_suspect(tx))
             self.plain.release_suspect(dispatcher.server)
 
     def enqueue_plain(self, route: tuple[str, ...], count: int) -> list[Task]:
@@ -678,7 +679,7 @@ class Namespace:
         if like.stage == 1 and self.rng.random() < 0.7:
             reach("a lane is moved")
             with home.transaction() as tx:
-                home.lanes.move(tx, self.lane_of(like), other)
+                tx.run(home.lanes.move(tx, self.lane_of(like), other))
             for task in self.plain.tasks:
                 if task.lane == like.lane and task.state == "ready" and not task.claim:
                     task.visiting = other
@@ -730,8 +731,8 @@ class Namespace:
         is_past_keep = any(task.kept_until <= Clock.now and self.plain.exists(task) for task in self.plain.tasks)
         if self.rng.random() < (0.7 if is_past_keep else 0.2) or any(map(self.plain.is_late, self.plain.tasks)):
             with self.dispatchers[0].transaction() as tx:
-                servers = blocking.servers_past_deadline(tx)
-                late = [number for server in servers for number in blocking.past_deadline(tx, server)]
+                servers = tx.run(blocking.servers_past_deadline(tx))
+                late = [number for server in servers for number in tx.run(blocking.past_deadline(tx, server))]
                 expired = blocking.expire(tx, late)
                 timers.delete_past_keep(tx, self.rng.choice(SERVERS))
             self.dispatchers[0].settle(expired)

@@ -173,10 +173,10 @@ def test_storing_results_reads_only_their_own_rows(postgres_url: str) -> None:
         client.enqueue_many("mail.send", [b""] * 20_000)
         with task_transaction(opened, "palm") as tx:
             tx.execute("ANALYZE palm_tasks")
-            claimed, _ = claims.claim(tx, lane, 0, 1_000)
+            claimed, _ = tx.run(claims.claim(tx, lane, 0, 1_000))
             [(before,)] = tx.execute(read)
-            claims.record(tx, [Finished(claim, [b""], "-", 1, False) for claim in claimed], str)
-            assert tx.execute(read)[0][0] - before < 10_000 and len(claims.held(tx)) == 0
+            tx.run(claims.record(tx, [Finished(claim, [b""], "-", 1, False) for claim in claimed], str))
+            assert tx.execute(read)[0][0] - before < 10_000 and len(tx.run(claims.held(tx))) == 0
 
 
 def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
@@ -188,7 +188,7 @@ def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
         """Return how many tasks were claimed, and how many index entries were read for that."""
         with task_transaction(opened, "palm") as tx:
             [(before,)] = tx.execute(read)
-            return len(lanes.claim(tx, lane, 1_000)), tx.execute(read)[0][0] - before
+            return len(tx.run(lanes.claim(tx, lane, 1_000))), tx.execute(read)[0][0] - before
 
     with (
         palm.Client(journal=postgres_url) as client,
@@ -198,7 +198,7 @@ def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
         client.enqueue_many("mail.send", [b""] * 500)
         report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT COUNT(*) FROM palm_tasks")
         with task_transaction(opened, "palm") as tx:
-            lanes.scan(tx)
+            tx.run(lanes.scan(tx))
         assert claim() == (500, 500)
         client.enqueue("mail.send")
         lanes.poll()

@@ -168,7 +168,7 @@ def test_held_task_keeps_nobody_waiting(client: palm.Client, postgres_url: str) 
         dependent = client.enqueue("search.other", after=waiting)
         assert owner.cancel() and not waiting.info().is_blocked and claim(postgres_url) == []
         with closing(open_journal(postgres_url)) as journal, task_transaction(journal, "palm") as tx:
-            assert 3 not in blocking.unchecked(tx, 0), "a dispatcher would check the dependent again and again"
+            assert 3 not in tx.run(blocking.unchecked(tx, 0)), "a dispatcher would check the dependent again and again"
         assert waiting.cancel() and dependent.state == "failed"
 
 

@@ -16,10 +16,11 @@ import msgspec
 
 from palm.core.limits import WINDOW_BYTES
 from palm.errors import DeadLettered, FateUnknown
-from palm.ports.journal import Row
+from palm.ports.journal import Row, Statement
 from palm.tasks import blocking
 from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Outcome, Unstarted
 from palm.tasks.notices import CHECK
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import FAILED_STAGE, NOWHERE, Lane, encode_try
 from palm.tasks.states import IS_NOT_NEEDED, IS_SNOOZED
 from palm.tasks.transaction import FAIL, GO_HOME, MAX_SWEEP_TASKS, WAITING, TaskTransaction, first_column
@@ -89,12 +90,34 @@ _CHANGES_AFTER_ERRORS = _FAIL_WHILE_RUNNING, _FAIL_AND_END_CLAIM, _RETRY, _SNOOZ
 _Result = tuple[bytes, str, int, int]
 """A task's packed results, and the parameters of `_IS_CURRENT`."""
 
-_TO_CLAIM = f"number, LENGTH(COALESCE(resume_payload, payload)), crashes > 0 AND claim IS NULL, {IS_SNOOZED}"
+SIZE = "LENGTH(COALESCE(resume_payload, payload))"
+_TO_CLAIM = f"number, {SIZE} AS size, crashes > 0 AND claim IS NULL AS was_whole, {IS_SNOOZED} AS was_snoozed"
 
 _UNKNOWN_IF_COMPUTED_AGAIN = "COALESCE(progress_input, CASE WHEN progress_stage > resume_stage THEN progress END)"
 """A checkpoint without a digest holds only until an earlier stage runs again. It then gets one that matches nothing."""
 
+# The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
+_START = (
+    "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
+    "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
+    "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
+    f"progress_input = {_UNKNOWN_IF_COMPUTED_AGAIN}, "
+    "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END"
+)
+_STARTED = (
+    "number, id, metadata, payload_form, COALESCE(resume_payload, payload), enqueued_at, "
+    "CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
+    "key_limit, progress, progress_stage, progress_input, holder"
+)
+_NULLS_FOR_READY, _NULLS_FOR_STARTED = ", ".join(["NULL"] * 4), ", ".join(["NULL"] * 15)
+
 _IS_GONE = "NOT IN (SELECT id FROM palm_dispatchers)"
+_IS_ORPHAN = f"{_OF_SERVER} AND state = 'running' AND dispatcher {_IS_GONE}"
+_HAS_LOST_HOLDER = (
+    f"namespace = ? AND holder IS NOT NULL AND state <> 'running' AND holder {_IS_GONE}",
+    # Release 0.4.0 sets only `key_holder`.
+    f"namespace = ? AND key_holder IS NOT NULL AND holder IS NULL AND key_holder {_IS_GONE}",
+)
 
 
 class Claims:
@@ -113,33 +136,18 @@ class Claims:
 
     # -- ready tasks --------------------------------------------------------------------------------------------------
 
-    def ready_lanes(self, tx: TaskTransaction) -> dict[Lane, int]:
+    def ready_lanes(self, tx: TaskTransaction) -> Queries[dict[Lane, int]]:
         """Return the lanes that may have ready tasks, with the lowest row number that such a task can have. This costs
         one index lookup for each lane.
         """
-        ready = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready'"
-        found: dict[Lane, int] = {}
-
-        # The index of all ready tasks lacks the stage, so each queue counts as having tasks for its first.
-        next_queue = f"SELECT queue, number {ready} AND queue > ? ORDER BY queue, number LIMIT 1"
-        key = ""
-        while rows := tx.execute(next_queue, [*self._server_key, key]):
-            [(key, number)] = rows
-            found[Lane(key)] = number
-        if not found:
-            return found
-
-        columns = "queue, resume_stage, is_split"
-        next_later_stage = (
-            f"SELECT number, {columns} {ready} AND resume_stage > 0 AND ({columns}) > (?, ?, ?) "
-            f"ORDER BY {columns}, number LIMIT 1"
+        is_ready = f"{_OF_SERVER} AND state = 'ready'"
+        lane_columns = "queue", "resume_stage", "is_split"
+        queues, later_stages = yield from together(
+            # The index of all ready tasks lacks the stage, so each queue counts as having tasks for its first.
+            tx.first_of_each(["queue"], ["number"], is_ready, *self._server_key),
+            tx.first_of_each(lane_columns, ["number"], f"{is_ready} AND resume_stage > 0", *self._server_key),
         )
-        lane = Lane("")
-        while rows := tx.execute(next_later_stage, [*self._server_key, *lane]):
-            [(number, key, stage, is_split)] = rows
-            lane = Lane(key, stage, is_split)
-            found[lane] = number
-        return found
+        return {Lane(*lane): number for *lane, number in (*queues, *later_stages)}
 
     def select_ready(
         self,
@@ -151,8 +159,8 @@ class Claims:
         where: str = "TRUE",
         *values: object,
         by_turn: bool = False,
-    ) -> list[Row]:
-        """Lock and return the lane's first ready tasks from row number `first` on. A paused lane counts as empty.
+    ) -> Statement:
+        """Return the query that locks the lane's first ready tasks from row number `first` on, unless it is paused.
 
         With `by_turn`, the tasks that have waited longest come first, and `where` must include `HAS_LIMIT`.
         """
@@ -168,7 +176,7 @@ class Claims:
         )
         lane_values = lane.key, lane.key, lane.stage
         pause_values = tx.namespace, lane.key, lane.key
-        return tx.execute(sql, [*self._server_key, *lane_values, first, *values, *pause_values, limit])
+        return sql, [*self._server_key, *lane_values, first, *values, *pause_values, limit]
 
     def select_next(
         self,
@@ -179,69 +187,88 @@ class Claims:
         limit: int,
         where: str = "TRUE",
         *values: object,
-    ) -> list[Row]:
-        """Like `select_ready`, but return the tasks whose turn it is.
+    ) -> Queries[list[Row]]:
+        """Lock and return those of the lane's ready tasks whose turn it is.
 
         A key with a backlog and a `limit` always has an old task ready, and by row number would take every slot. Its
         tasks therefore queue from when they were unblocked. All tasks without a limit share one place in that queue.
         """
         plain_turn_at = self.plain_turn_at.get(lane)
         if plain_turn_at is None:
-            return self.select_ready(tx, columns, lane, first, limit, where, *values)
+            return (yield from query(*self.select_ready(tx, columns, lane, first, limit, where, *values)))
         is_limited = f"{where} AND {HAS_LIMIT}"
-        limited = self.select_ready(
-            tx, f"due_at, {columns}", lane, first, limit, is_limited, *values, lane.key, by_turn=True
-        )
+        [limited] = yield [
+            self.select_ready(tx, f"due_at, {columns}", lane, first, limit, is_limited, *values, lane.key, by_turn=True)
+        ]
         before = [row[1:] for row in limited if row[0] < plain_turn_at]
         if len(before) == limit:
             return before
         is_plain = f"{where} AND key_limit IS NULL"
-        plain = self.select_ready(tx, columns, lane, first, limit - len(before), is_plain, *values)
+        [plain] = yield [self.select_ready(tx, columns, lane, first, limit - len(before), is_plain, *values)]
         if not plain:  # this search has read all tasks with a limit, so repeat it only once in a round
             self.plain_turn_at[lane] = tx.now
         behind = [row[1:] for row in limited[len(before) :]]
         return [*before, *plain, *behind][:limit]
 
-    def oldest_wait(self, tx: TaskTransaction, lane: Lane) -> float:
+    def oldest_wait(self, lane: Lane) -> Queries[float]:
         """Return the earliest time at which one of the lane's next tasks became ready, or infinity if it has none."""
         of_lane, by_number = _lane_clauses(lane)
         ready = f"FROM palm_tasks WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND holder IS NULL"
         values: list[object] = [*self._server_key, lane.key, lane.key, lane.stage]
-        return earliest_ready_at(tx, f"{ready} ORDER BY {by_number}", values)
+        return earliest_ready_at(f"{ready} ORDER BY {by_number}", values)
 
     def claim(
         self, tx: TaskTransaction, lane: Lane, first: int, count: int, where: str = "TRUE", *values: object
-    ) -> tuple[list[Claim], bool]:
+    ) -> Queries[tuple[list[Claim], bool]]:
         """Claim up to `count` of the lane's tasks that match `where`. Also returns whether the lane may have more."""
-        ready = self.select_next(tx, _TO_CLAIM, lane, first, count, where, *values)
-        fitting = _within_window(ready)
-        has_more = len(ready) >= count or len(fitting) < len(ready)
-        return self._start(tx, lane, fitting), has_more
+        if lane in self.plain_turn_at:
+            ready = yield from self.select_next(tx, f"number, {SIZE}", lane, first, count, where, *values)
+            fitting = within_window(ready)
+            claims = yield from self.claim_locked(tx, lane, first_column(fitting))
+        else:
+            to_claim = self.select_ready(tx, _TO_CLAIM, lane, first, count, where, *values)
+            ready, started = yield from self._select_and_start(tx, to_claim)
+            fitting = within_window(ready)
+            claims = self._on_started(tx, lane, fitting, started)
+        return claims, len(ready) >= count or len(fitting) < len(ready)
 
-    def claim_listed(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> list[Claim]:
-        """Claim those of the lane's tasks that are still ready, whatever their turn."""
-        is_listed = f"number IN ({', '.join(map(str, numbers))})"
-        ready = self.select_ready(tx, _TO_CLAIM, lane, min(numbers), len(numbers), is_listed)
-        return self._start(tx, lane, _within_window(ready))
-
-    def _start(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row]) -> list[Claim]:
-        """Claim tasks that are locked. `ready` has the columns `_TO_CLAIM`."""
-        flags = {number: (bool(was_whole), bool(was_snoozed)) for number, _, was_whole, was_snoozed in ready}
-        # The trigger `palm_guard_claim` checks the tasks for which `vetted_at` is not set, and may withhold them.
-        rows = tx.for_tasks(
-            "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, claim = ?, dispatcher = ?, holder = ?, "
-            "key_holder = CASE WHEN key IS NOT NULL THEN ? END, started_at = ?, "
-            "needs_check = CASE WHEN key_limit > 1 THEN 1 ELSE needs_check END, "
-            f"progress_input = {_UNKNOWN_IF_COMPUTED_AGAIN}, "
-            "vetted_at = CASE WHEN is_blocked = 0 AND start_by IS NULL THEN CAST(? AS DOUBLE PRECISION) END "
-            "WHERE number {numbers} RETURNING number, id, metadata, payload_form, COALESCE(resume_payload, payload), "
-            "enqueued_at, CASE WHEN crashes = 0 THEN start_by END, key, failed_tries, crashes, "
-            "key_limit, progress, progress_stage, progress_input, holder",
-            flags,
-            *(self.serial, *[self._dispatcher] * 3, tx.now, tx.now),
+    def claim_locked(self, tx: TaskTransaction, lane: Lane, numbers: Sequence[int]) -> Queries[list[Claim]]:
+        """Claim ready tasks that the transaction has locked."""
+        start = f"{_START} WHERE number {{numbers}} RETURNING {_STARTED}"
+        ready, started = yield from together(
+            tx.query_tasks(f"SELECT {_TO_CLAIM} FROM palm_tasks WHERE number {{numbers}}", numbers),
+            tx.query_tasks(start, numbers, *self._start_values(tx)),
         )
+        return self._on_started(tx, lane, ready, started)
+
+    def _select_and_start(self, tx: TaskTransaction, to_claim: Statement) -> Queries[list[list[Row]]]:
+        """Run a query for the columns `_TO_CLAIM`, and in the same round trip start the tasks that are `within_window`.
+        Returns the query's rows, and the columns `_STARTED`.
+        """
+        select, values = to_claim
+        source = f"({select})" if tx.dialect == "sqlite" else "ready"
+        offsets = f"SELECT number, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS earlier_bytes FROM {source}"
+        fitting = f"SELECT number FROM ({offsets}) AS offsets WHERE earlier_bytes < {WINDOW_BYTES}"
+        start = f"{_START} WHERE number {tx.is_among(fitting)} RETURNING {_STARTED}"
+        if tx.dialect == "sqlite":  # it has one writer, so repeating the query finds the same rows
+            return (yield [to_claim, (start, [*self._start_values(tx), *values])])
+        # A join of the two would take quadratic time if the planner expects few rows.
+        rows = yield from query(
+            f"WITH ready AS ({select}), started AS ({start}) "
+            f"SELECT *, {_NULLS_FOR_STARTED} FROM ready UNION ALL SELECT {_NULLS_FOR_READY}, * FROM started",
+            [*values, *self._start_values(tx)],
+        )
+        ready = sorted(row[:4] for row in rows if row[0] is not None)
+        return [ready, [row[4:] for row in rows if row[0] is None]]
+
+    def _start_values(self, tx: TaskTransaction) -> tuple[object, ...]:
+        return self.serial, *[self._dispatcher] * 3, tx.now, tx.now
+
+    def _on_started(self, tx: TaskTransaction, lane: Lane, ready: Sequence[Row], started: Sequence[Row]) -> list[Claim]:
+        """Return the new claims. `ready` has the columns `_TO_CLAIM`, and `started` has `_STARTED`."""
+        flags = {number: (bool(was_whole), bool(was_snoozed)) for number, _, was_whole, was_snoozed in ready}
         claims = []
-        for number, *columns, holder in sorted(rows):
+        for number, *columns, holder in sorted(started):
             if holder:  # SQLite 3.34 also returns the withheld tasks
                 claims.append(Claim._make((number, self.serial, lane, *columns, tx.now, *flags[number])))
         if len(claims) < len(flags):  # a withheld task has yet to be expired or unblocked
@@ -259,19 +286,24 @@ class Claims:
         if len(limited) < len(claims) or lane not in self.plain_turn_at:
             self.plain_turn_at[lane] = tx.now
 
-    def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> bool:
+    def move(self, tx: TaskTransaction, lane: Lane, first: int, server: str) -> Queries[bool]:
         """Pass the lane's ready tasks to another server's dispatchers. Returns whether there may be more."""
-        numbers = first_column(self.select_ready(tx, "number", lane, first, MAX_SWEEP_TASKS))
-        tx.update_waiting("server = ?, first_server = ?", numbers, *_placement(lane, server))
+        [rows] = yield [self.select_ready(tx, "number", lane, first, MAX_SWEEP_TASKS)]
+        numbers = first_column(rows)
+        yield from tx.change_waiting("server = ?, first_server = ?", numbers, *_placement(lane, server))
         return len(numbers) == MAX_SWEEP_TASKS
 
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
-    def record(self, tx: TaskTransaction, outcomes: Sequence[Outcome], owner_of: Callable[[Lane], str]) -> list[int]:
+    def record(
+        self, tx: TaskTransaction, outcomes: Sequence[Outcome], owner_of: Callable[[Lane], str]
+    ) -> Queries[list[int]]:
         """Record outcomes, and end their claims. Returns the tasks to settle after the commit.
 
         `owner_of` returns the server whose dispatchers should get the tasks of a lane.
         """
+        if not outcomes:
+            return []
         last_stages: list[Finished] = []
         earlier_stages: list[Finished] = []
         failures: list[Failed] = []
@@ -288,19 +320,22 @@ class Claims:
         self._store_results(tx, last_stages)
         self._store_stages(tx, earlier_stages, owner_of)
         self._store_errors(tx, failures)
-        self.undo(tx, unstarted)
+        self._store_undone(tx, unstarted)
 
-        to_settle, still_held = self._announce(tx, {outcome.claim.number for outcome in outcomes})
+        to_settle, still_held = yield from self._announce(tx, {outcome.claim.number for outcome in outcomes})
         if still_held:
             left_over = [outcome for outcome in outcomes if outcome.claim.claim_id in still_held]
             to_settle += self._end_left_over(tx, left_over)
         return to_settle
 
-    def _announce(self, tx: TaskTransaction, numbers: Collection[int]) -> tuple[list[int], set[ClaimId]]:
+    def _announce(self, tx: TaskTransaction, numbers: Collection[int]) -> Queries[tuple[list[int], set[ClaimId]]]:
         """Notify others of the tasks' new states. Returns the tasks to settle, and the claims that have not ended."""
+        # The tasks that are still held change next. Wait for them now, before new claims lock further tasks.
+        lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
+        held_claim = f"SELECT claim FROM palm_tasks AS held WHERE held.number = palm_tasks.number {lock}"
         # The condition leaves out the usual task, which is done and which nothing waits for.
-        rows = tx.for_tasks(
-            f"SELECT is_watched, CASE WHEN holder = ? THEN claim END, {WAITING} FROM palm_tasks "
+        rows = yield from tx.query_tasks(
+            f"SELECT is_watched, CASE WHEN holder = ? THEN ({held_claim}) END, {WAITING} FROM palm_tasks "
             "WHERE (is_watched = 1 OR holder IS NOT NULL OR finished_at IS NULL) AND number {numbers}",
             numbers,
             self._dispatcher,
@@ -354,7 +389,7 @@ class Claims:
         packed, _, numbers, serials = zip(*results, strict=True)
         sizes = list(map(len, packed))
         # Without the CASE, the planner expects next to no row to have a holder, and joins in quadratic time.
-        tx.for_tasks(
+        tx.defer_for_tasks(
             f"UPDATE palm_tasks SET {_DONE}, "
             "result = SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "
             "serial, size, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) AS stop FROM UNNEST(CAST(? AS BIGINT[]), "
@@ -385,15 +420,13 @@ class Claims:
         )
 
     def _store_errors(self, tx: TaskTransaction, outcomes: Sequence[Failed]) -> None:
-        sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
-        started_at = dict[int, float](tx.for_tasks(sql, [outcome.claim.number for outcome in outcomes]))
         rows_by_change: dict[str, list[Row]] = {change: [] for change in _CHANGES_AFTER_ERRORS}
         for outcome in outcomes:
             change, values = _change_after_error(tx, outcome)
             entry = ""
             if not outcome.is_snooze:
                 instance = getattr(outcome.error, "instance", self._dispatcher)
-                entry = encode_try(tx.now, instance, outcome.error, started_at.get(outcome.claim.number))
+                entry = encode_try(tx.now, instance, outcome.error, outcome.claim.claimed_at)
             row = *values, _replay_from(outcome), entry, self._dispatcher, *outcome.claim.claim_id
             rows_by_change[change].append(row)
         shared = "replay_from = COALESCE(?, replay_from), history = history || ?"
@@ -413,27 +446,33 @@ class Claims:
         _update(tx, f"{changes} WHERE state NOT IN ('running', 'done') AND {_IS_HELD}", [row])
         blocking.finish_with_late_results(tx, [outcome.claim.number])
 
-    def undo(self, tx: TaskTransaction, claims: Iterable[ClaimId]) -> None:
+    def undo(self, tx: TaskTransaction, claims: Collection[ClaimId]) -> None:
         """Return tasks that have not started to their lanes, as if they had never been claimed."""
+        self._store_undone(tx, claims)
+        sql = f"SELECT {WAITING} FROM palm_tasks WHERE number {{numbers}}"
+        tx.notify_waiting(tx.for_tasks(sql, [number for number, _ in claims]))
+
+    def _store_undone(self, tx: TaskTransaction, claims: Iterable[ClaimId]) -> None:
         has_run = "attempts > 1 OR resume_stage > 0 OR progress IS NOT NULL"  # a snooze does not count as an attempt
         for serial, numbers in _by_serial(claims).items():
-            tx.update_waiting(
-                "state = 'ready', attempts = attempts - 1, "
-                f"started_at = CASE WHEN {has_run} THEN started_at END, {_RELEASE}",
+            tx.defer_for_tasks(
+                "UPDATE palm_tasks SET state = 'ready', attempts = attempts - 1, "
+                f"started_at = CASE WHEN {has_run} THEN started_at END, {_RELEASE} "
+                f"WHERE {_IS_RUNNING} AND holder = ? AND claim = ? AND number {{numbers}}",
                 numbers,
                 *(self._dispatcher, serial),
-                where=f"{_IS_RUNNING} AND holder = ? AND claim = ?",
             )
 
     def abandon(self, tx: TaskTransaction, claims: Iterable[ClaimId], cause: str = PROCESS_DIED) -> list[int]:
         """End claims without an outcome. That counts as a crash if the task is running. Returns the tasks to settle."""
-        released = []
-        for serial, numbers in _by_serial(claims).items():
-            where = f"holder = ? AND claim = ? AND number IN ({', '.join(map(str, numbers))})"
-            tx.execute(f"UPDATE palm_tasks SET claim = claim WHERE {where}", [self._dispatcher, serial])  # locks them
-            self._count_crashes(tx, cause, f"{_IS_RUNNING} AND {where}", self._dispatcher, serial)
-            released += self._release(tx, where, self._dispatcher, serial)
-        return released
+        parts = [self._abandon(tx, serial, numbers, cause) for serial, numbers in _by_serial(claims).items()]
+        return [number for released in tx.run(together(*parts)) for number in released]
+
+    def _abandon(self, tx: TaskTransaction, serial: int, numbers: Sequence[int], cause: str) -> Queries[list[int]]:
+        where = f"holder = ? AND claim = ? AND number IN ({', '.join(map(str, numbers))})"
+        _update(tx, f"claim = claim WHERE {where}", [(self._dispatcher, serial)])  # locks them
+        yield from self._count_crashes(tx, cause, f"{_IS_RUNNING} AND {where}", self._dispatcher, serial)
+        return (yield from self._release(tx, where, self._dispatcher, serial))
 
     def interrupt(self, tx: TaskTransaction, claims: Iterable[ClaimId], cause: str) -> None:
         """Queue running tasks again, but keep holding them, because this process has yet to exit. That counts as a
@@ -441,47 +480,53 @@ class Claims:
         """
         rows = [(self._dispatcher, *claim) for claim in claims]
         if cause:
-            for row in rows:
-                self._count_crashes(tx, cause, _IS_CURRENT, *row)
+            tx.run(together(*(self._count_crashes(tx, cause, _IS_CURRENT, *row) for row in rows)))
         _update(tx, f"state = 'ready', start_by = NULL WHERE {_IS_CURRENT}", rows)
 
-    def held(self, tx: TaskTransaction, *, locks: bool = False) -> dict[ClaimId, bool]:
+    def held(self, tx: TaskTransaction, *, locks: bool = False) -> Queries[dict[ClaimId, bool]]:
         """Return the claims that the journal lists for this dispatcher, and whether the task of each is running."""
         sql = "SELECT number, claim FROM palm_tasks WHERE namespace = ? AND holder = ? AND"
         values = [tx.namespace, self._dispatcher]
         lock = "FOR UPDATE" if locks and tx.skip_locked else ""
         # A task that is cancelled between the two queries is in both.
-        running = tx.execute(
-            f"{sql} server = ? AND state = 'running' AND dispatcher = holder {lock}", [*values, self._server]
-        )
-        ended = tx.execute(f"{sql} holder IS NOT NULL AND state <> 'running'", values)
+        running, ended = yield [
+            (f"{sql} server = ? AND state = 'running' AND dispatcher = holder {lock}", [*values, self._server]),
+            (f"{sql} holder IS NOT NULL AND state <> 'running'", values),
+        ]
         return dict.fromkeys(running, True) | dict.fromkeys(ended, False)
 
     # -- crashes ------------------------------------------------------------------------------------------------------
 
+    def has_orphans(self, tx: TaskTransaction) -> Queries[bool]:
+        """Return whether `take_over` has anything to do."""
+        conditions: list[Statement] = [(where, [tx.namespace]) for where in _HAS_LOST_HOLDER]
+        conditions.append((_IS_ORPHAN, self._server_key))
+        found = yield [(f"SELECT number FROM palm_tasks WHERE {where}", values) for where, values in conditions]
+        return any(found)
+
     def take_over(self, tx: TaskTransaction) -> int:
         """End the claims of the dispatchers that have been removed, and return how many of their tasks were running."""
-        is_orphan = f"state = 'running' AND dispatcher {_IS_GONE}"
-        count = self._count_crashes(tx, PROCESS_DIED, f"{_OF_SERVER} AND {is_orphan}", *self._server_key)
-        self._release(
-            tx, f"namespace = ? AND holder IS NOT NULL AND state <> 'running' AND holder {_IS_GONE}", tx.namespace
-        )
-        # Release 0.4.0 sets only `key_holder`.
-        is_old = f"key_holder IS NOT NULL AND holder IS NULL AND key_holder {_IS_GONE}"
-        self._release(tx, f"namespace = ? AND {is_old}", tx.namespace)
+        count = tx.run(self._count_crashes(tx, PROCESS_DIED, _IS_ORPHAN, *self._server_key))
+        tx.run(together(*(self._release(tx, where, tx.namespace) for where in _HAS_LOST_HOLDER)))
         return count
+
+    def later_servers(self, tx: TaskTransaction) -> Queries[list[str]]:
+        """List the other servers that have tasks whose routes begin at this one."""
+        rows = yield from tx.first_of_each(["server"], [], "namespace = ? AND first_server = ?", *self._server_key)
+        return [server for (server,) in rows]
 
     def recall(self, tx: TaskTransaction, server: str) -> None:
         """Take back the tasks whose later stages wait for `server`, because it has no dispatcher that runs them."""
         is_away = "namespace = ? AND first_server = ? AND server = ?"
         values = *self._server_key, server
-        self._count_crashes(tx, PROCESS_DIED, f"{is_away} AND state = 'running' AND dispatcher {_IS_GONE}", *values)
+        is_orphan = f"{is_away} AND state = 'running' AND dispatcher {_IS_GONE}"
+        tx.run(self._count_crashes(tx, PROCESS_DIED, is_orphan, *values))
         sql = f"SELECT number FROM palm_tasks WHERE {is_away} AND state <> 'running' LIMIT {MAX_SWEEP_TASKS}"
         tx.update_waiting(GO_HOME, first_column(tx.execute(f"{sql} {tx.skip_locked}", values)))
 
-    def _count_crashes(self, tx: TaskTransaction, cause: str, where: str, *values: object) -> int:
+    def _count_crashes(self, tx: TaskTransaction, cause: str, where: str, *values: object) -> Queries[int]:
         """Queue running tasks again after a crash, or fail those that have had too many. Returns their number."""
-        rows = tx.execute(
+        rows = yield from query(
             f"SELECT number, crashes + 1, id, dispatcher, started_at FROM palm_tasks WHERE {where} {tx.skip_locked}",
             values,
         )
@@ -504,24 +549,24 @@ class Claims:
         )
         tx.fail(errors)
         state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
-        tx.update_waiting(state, first_column(rows), where="finished_at IS NULL")
+        yield from tx.change_waiting(state, first_column(rows), where="finished_at IS NULL")
         return len(rows)
 
-    def _release(self, tx: TaskTransaction, where: str, *values: object) -> list[int]:
+    def _release(self, tx: TaskTransaction, where: str, *values: object) -> Queries[list[int]]:
         """Clear the holder of the tasks that match, and return those tasks."""
-        numbers = first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where} {tx.skip_locked}", values))
+        rows = yield from query(f"SELECT number FROM palm_tasks WHERE {where} {tx.skip_locked}", values)
         holds_up_nothing = f"key IS NULL AND {IS_NOT_NEEDED}"
         changes = f"{_RELEASE}, needs_check = CASE WHEN {holds_up_nothing} THEN needs_check ELSE 1 END"
-        return tx.update_waiting(changes, numbers)
+        return (yield from tx.change_waiting(changes, first_column(rows)))
 
-    def release_suspect(self, tx: TaskTransaction) -> None:
+    def release_suspect(self, tx: TaskTransaction) -> Queries[None]:
         """Let the oldest suspect run, unless another one has just been let run or started. Paused ones do not count."""
         is_paused = (
             "EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = palm_tasks.namespace "
             "AND (REPLACE(queue, pattern, '') <> queue OR target = name))"
         )
         has_turn = "state IN ('ready', 'running') AND (due_at > ? OR started_at > ?)"
-        rows = tx.execute(
+        rows = yield from query(
             f"SELECT state, number FROM palm_tasks WHERE {_OF_SERVER} AND crashes >= {SUSPECT_CRASHES} "
             f"AND finished_at IS NULL AND (state = 'suspect' OR ({has_turn})) AND NOT {is_paused} "
             "ORDER BY state = 'suspect', number LIMIT 1",
@@ -536,7 +581,7 @@ class Claims:
             tx.update_waiting("state = 'ready', due_at = ?", locked, tx.now)
 
 
-def earliest_ready_at(tx: TaskTransaction, ordered_tasks: str, values: list[object]) -> float:
+def earliest_ready_at(ordered_tasks: str, values: list[object]) -> Queries[float]:
     """Return the earliest time at which one of the first tasks became ready, or infinity if there are none.
 
     `ordered_tasks` is a query from `FROM` to `ORDER BY`, and `values` are its parameters.
@@ -544,7 +589,7 @@ def earliest_ready_at(tx: TaskTransaction, ordered_tasks: str, values: list[obje
     # The `at` of a task may lie before its enqueueing.
     ready_at = "CASE WHEN due_at > enqueued_at THEN due_at ELSE enqueued_at END AS ready_at"
     first_tasks = f"SELECT {ready_at} {ordered_tasks} LIMIT {MAX_COMPARED_TASKS}"
-    [(earliest,)] = tx.execute(f"SELECT MIN(ready_at) FROM ({first_tasks}) AS first_tasks", values)
+    [(earliest,)] = yield from query(f"SELECT MIN(ready_at) FROM ({first_tasks}) AS first_tasks", values)
     return inf if earliest is None else float(earliest)
 
 
@@ -558,11 +603,12 @@ def _lane_clauses(lane: Lane) -> tuple[str, str]:
 
 
 def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:
-    if rows:
-        tx.raw.executemany(f"UPDATE palm_tasks SET {changes}", rows)
+    sql = f"UPDATE palm_tasks SET {changes}"
+    for row in rows:
+        tx.raw.defer(sql, row)
 
 
-def _within_window(ready: Sequence[Row]) -> Sequence[Row]:
+def within_window(ready: Sequence[Row]) -> Sequence[Row]:
     """Return the first tasks, up to the one with which their payloads reach `WINDOW_BYTES`."""
     for count, total in enumerate(accumulate(size for _, size, *_ in ready), 1):
         if total >= WINDOW_BYTES:

@@ -12,11 +12,14 @@ is taken over. Nothing but the journal ever runs a stage again. See docs/interna
 3. The *sweep* searches the whole table for work that no notice has announced.
 4. The `Settler` expires late tasks, unblocks those that wait for a key or for other tasks, and deletes old ones.
 
+The first three usually take two round trips each, however many lanes there are: one for the statements, which
+`together` merges, and one for the commit.
+
 Invariants:
 
 - Any transaction may fail, and may have been committed nevertheless. `_on_error` then makes a heartbeat and a full
   sweep due, which rebuild what the dispatcher knows. Notices only save time, so losing one is harmless too.
-- No function starts after `_lease_until`, and no other dispatcher takes over before it.
+- No function starts after the `Lease` has ended, and no other dispatcher takes over before that.
 - Every offer of slots gets an answer, even after an error, because the slots are reserved until then.
 
 There are three threads. `LocalRunner` lives on the instance's event loop, and `RemoteRunner` on the client's I/O
@@ -32,6 +35,7 @@ import time
 from collections import Counter, deque
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
@@ -46,8 +50,9 @@ from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
 from palm.tasks.dispatch.last_chance import LastChance
+from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
-from palm.tasks.dispatch.outcomes import Claim, Failed, fate_unknown_error
+from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Unstarted, fate_unknown_error
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
@@ -57,10 +62,10 @@ from palm.tasks.dispatch.sweep_timer import SweepTimer
 from palm.tasks.dispatch.timers import DueTimer
 from palm.tasks.dispatch.watchdog import Watchdog
 from palm.tasks.django_tasks import DjangoTasks
+from palm.tasks.queries import Queries, together
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
-from palm.tasks.roster import HEARTBEAT_INTERVAL_S, LEASE_S, Roster
+from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Roster
 from palm.tasks.schedules import correct_schedules
-from palm.tasks.table import later_servers
 from palm.tasks.transaction import TaskTransaction, task_transaction
 
 JOURNAL_TIMEOUT_S = 60.0
@@ -121,8 +126,7 @@ class Dispatcher:
         self._placement = Placement(self._server, self._id, self._roster)
         self._missing: Mapping[Lane, tuple[PalmError, float]] = {}
         """For each lane whose function no instance has: the error, and for how many seconds that has been so."""
-        self._lease_until = 0
-        """The time on the host's clock (ns) until which functions may start."""
+        self._lease = Lease(self._server)
         self._heartbeat_at = _AT_ONCE
         self._sweep_timer = SweepTimer()
         self._due_timer = DueTimer(self._server, self._lanes)
@@ -202,7 +206,7 @@ class Dispatcher:
             self._heartbeat()
         is_draining = self._is_draining  # read once, because the instance's thread sets it
         to_settle, waits_for_others = self._exchange(is_draining)
-        if time.monotonic() >= self._sweep_timer.due_at:
+        if self._sweep_timer.is_due:
             self._sweep()
             waits_for_others = True  # the exchange has not seen the lanes that the sweep has found
         self._settler.work(to_settle)
@@ -273,7 +277,7 @@ class Dispatcher:
                 wanted = self._wanted_here(plans)
             return to_settle, bool(remote) or self._placement.has_helpers
         finally:  # also after an error, to free the slots of the offers
-            self._host.submit(partial(self._local.update, offers, started, wanted, self._lease_until))
+            self._host.submit(partial(self._local.update, offers, started, wanted, self._lease.until))
 
     def _has_due_work(self) -> bool:
         return self._must_scan or self._due_timer.due_at <= time.time() or self._progress.due_at <= time.monotonic()
@@ -312,16 +316,9 @@ class Dispatcher:
             with self._transaction() as tx:
                 stored = self._progress.store(tx, {outcome.claim.number for outcome in outcomes})
                 if reads_roster:
-                    self._roster.read(tx)
-                to_settle = claims.record(tx, outcomes, self._placement.owner_of) if outcomes else []
-                # A suspect's turn has ended, or one more crash may have made a new suspect.
-                if any(outcome.claim.crashes >= SUSPECT_CRASHES - 1 for outcome in outcomes):
-                    claims.release_suspect(tx)
-                if self._must_scan:
-                    self._scan(tx)
-                self._due_timer.fire(tx)
-                local = self._claim_for(tx, offers)
-                sent = {lane: self._pass_on(tx, lane, plans.get(lane)) for lane in remote}
+                    tx.run(self._roster.read(tx))
+                to_settle, local = self._record_and_claim(tx, offers)
+                sent = tx.run(together(*(self._pass_on(tx, lane, plans.get(lane)) for lane in remote)))
                 self._due_timer.queue_snoozed(tx)
         except PalmError:
             self._held.on_failed_commit()
@@ -336,13 +333,33 @@ class Dispatcher:
             self._core.world.submit(partial(self._remote.count, outcomes))
         if reads_roster:
             self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
-        for lane, claimed in sent.items():
-            runnable = self._accept(claimed, plans, is_local=False)
+        to_send = [self._accept(claimed, plans, is_local=False) for claimed in sent]
+        *to_send, to_start = self._ensure_lease([*to_send, self._accept(local, plans, is_local=True)])
+        for lane, runnable in zip(remote, to_send, strict=True):
             if runnable:
-                self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease_until))
-        return to_settle, self._accept(local, plans, is_local=True)
+                self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease.until))
+        return to_settle, to_start
 
-    def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> list[Claim]:
+    def _record_and_claim(self, tx: TaskTransaction, offers: Sequence[Offer]) -> tuple[list[int], list[Claim]]:
+        """Return the tasks to settle, and the claims for the offers."""
+        outcomes = self._held.outcomes
+        record = self._claims.record(tx, outcomes, self._placement.owner_of)
+        # A suspect's turn has ended, or one more crash may have made a new suspect.
+        has_suspect = any(outcome.claim.crashes >= SUSPECT_CRASHES - 1 for outcome in outcomes)
+        has_crash = has_suspect or Crashed in map(type, outcomes)
+        may_queue_tasks = has_crash or self._must_scan or self._due_timer.due_at <= tx.now
+        if not may_queue_tasks:  # the usual case, in which the claims need not wait for any answer
+            to_settle, claimed = tx.run(together(record, self._claim_for(tx, offers)))
+            return to_settle, claimed
+        to_settle = tx.run(record)
+        if has_suspect:
+            tx.run(self._claims.release_suspect(tx))
+        if self._must_scan:
+            tx.run(self._scan(tx))
+        self._due_timer.fire(tx)
+        return to_settle, tx.run(self._claim_for(tx, offers))
+
+    def _claim_for(self, tx: TaskTransaction, offers: Sequence[Offer]) -> Queries[list[Claim]]:
         """Claim as many tasks as this instance has offered room for."""
         counts = Counter[Lane]()
         for offer in offers:
@@ -350,11 +367,18 @@ class Dispatcher:
                 counts[offer.lane] += offer.tasks
         if not counts:  # `vet` would forget the suspect that is waiting for its turn
             return []
-        claimed = []
+        parts = []
         for lane, count in counts.items():
             if lane in self._lanes.pending:
                 fails_only_here = lane.target.function in self._local.failing and self._roster.works_elsewhere(lane)
-                claimed += self._lanes.claim(tx, lane, count, leaves_retries=fails_only_here)
+                parts.append(self._lanes.claim(tx, lane, count, leaves_retries=fails_only_here))
+        claimed: list[Claim] = []
+        if self._django:  # its lanes share their rates and child processes
+            for part in parts:
+                claimed += yield from part
+        else:
+            for claims in (yield from together(*parts)):
+                claimed += claims
         return self._last_chance.vet(tx, claimed, self._held.ids)
 
     def _runs_in_process(self, lane: Lane) -> bool:
@@ -362,7 +386,7 @@ class Dispatcher:
         has_child = options_of(self._instance.functions[lane.target.function]).process
         return not has_child or (children is not None and children.is_in_process)
 
-    def _pass_on(self, tx: TaskTransaction, lane: Lane, plan: Plan | None) -> list[Claim]:
+    def _pass_on(self, tx: TaskTransaction, lane: Lane, plan: Plan | None) -> Queries[list[Claim]]:
         """Move the lane's tasks to the server that should have them, or claim some to send through the client."""
         if lane not in self._lanes.pending:
             return []
@@ -371,14 +395,14 @@ class Dispatcher:
             return []
         owner = self._placement.owner_of(lane)
         if owner != self._server and (plan is None or plan.is_stagewise):
-            self._lanes.move(tx, lane, owner)
+            yield from self._lanes.move(tx, lane, owner)
             return []
         if plan is None or not plan.room:
             return []
         # Only a dispatcher's own instance shows when a function has returned, so keep the tasks with keys for one.
         if plan.is_stagewise and any(member.can_claim(lane) for member in self._placement.all_dispatchers().values()):
-            return self._lanes.claim_keyless(tx, lane, plan.room)
-        return self._lanes.claim(tx, lane, plan.room)
+            return (yield from self._lanes.claim_keyless(tx, lane, plan.room))
+        return (yield from self._lanes.claim(tx, lane, plan.room))
 
     def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
         """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
@@ -404,20 +428,41 @@ class Dispatcher:
 
     # -- the lease ----------------------------------------------------------------------------------------------------
 
+    def _ensure_lease(self, groups: list[list[Claim]]) -> list[list[Claim]]:
+        """Renew the lease if making these claims has used it up, and return those of each group that may still start.
+
+        Otherwise the claims would be undone, and the next ones could be just as late.
+        """
+        if not any(groups):
+            return groups
+        self._lease.on_claimed(self._host.now())
+        if not self._lease.is_ending(self._host.now()):
+            return groups
+        current: set[ClaimId] = set()
+        try:
+            self._heartbeat()
+            current = self._held.current
+        finally:  # no runner knows these claims, so none would end them
+            self._held.outcomes += [Unstarted(claim) for claim in chain(*groups) if claim.claim_id not in current]
+        return [[claim for claim in claims if claim.claim_id in current] for claims in groups]
+
     def _heartbeat(self) -> None:
         """Renew the lease, compare this dispatcher's claims with the journal's, and remove dead dispatchers."""
         dead = self._roster.find_dead(self._registered)
         self._missing = self._call_on_io_thread(self._remote.missing_functions) if self._lanes.pending else {}
         self._placement.claimable = self._local.claimable()
-        # The lease counts from before the transaction, because the reply to its commit may arrive after a takeover.
         began_at, began_ns = time.monotonic(), self._host.now()
         with self._transaction() as tx:
             missing = {lane.queue.text: str(error) for lane, (error, _) in self._missing.items()}
-            was_listed = self._roster.beat(
+            beat = self._roster.beat(
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
-            # If this dispatcher was taken for dead, a takeover may be in progress.
-            is_running = self._claims.held(tx, locks=not was_listed)
+            reads = [self._sweep_timer.on_heartbeat(tx)]
+            if self._django:
+                reads.append(self._django.declarations.read(tx))
+            was_listed, is_running, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
+            if not was_listed:  # if this dispatcher was taken for dead, a takeover may be in progress
+                is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
             self._held.end_unknown(tx, unknown)
             self._roster.remove(tx, dead)
@@ -430,7 +475,8 @@ class Dispatcher:
         if revoked:
             self._host.submit(partial(self._local.revoke, revoked))
             self._core.world.submit(partial(self._remote.revoke, revoked))
-        self._lease_until = began_ns + int(LEASE_S * 1e9)
+        self._lease.renew(began_ns, self._host.now())
+        self._local.set_round_trip(self._lease.round_trip_ns)
         # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
@@ -450,44 +496,57 @@ class Dispatcher:
         return None
 
     def _sweep(self) -> None:
+        began_at = time.monotonic()
         with self._transaction() as tx:
-            correct_schedules(tx.raw, tx.namespace, self._server, tx.now)
             self._hung_parents.report(tx, self._local.hung_claims())
-            if self._sweep_timer.needs_full_sweep(tx):
-                self._search_table(tx)
+            if self._sweep_timer.needs_full_sweep():
+                search = self._search_table(tx)
                 self._sweep_timer.on_full_sweep()
             else:
                 # Searching from the remembered positions skips the dead index entries that a snapshot keeps.
                 self._lanes.poll()
-                self._due_timer.poll(tx)
-        self._sweep_timer.schedule_next(self._heartbeat_at)
+                search = self._due_timer.poll(tx)
+            tx.run(together(correct_schedules(tx, self._server), search))
+        self._sweep_timer.schedule_next(began_at, self._heartbeat_at)
         if self._lanes.pending:
             self._signal.set()
 
-    def _search_table(self, tx: TaskTransaction) -> None:
-        """Find all work without relying on notices. `_scan` follows the steps that can make tasks ready."""
+    def _search_table(self, tx: TaskTransaction) -> Queries[None]:
+        """Find all work without relying on notices. The first round trip only reads, and usually is the only one."""
+        has_recovered, _ = yield from together(self._recover_tasks(tx), self._find_work(tx))
+        if has_recovered:
+            yield from self._find_work(tx)
+        overdue = [
+            self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
+            for lane, (error, missing_s) in self._missing.items()
+            if missing_s >= MISSING_FUNCTION_WAIT_S
+        ]
+        if overdue:
+            yield from together(*overdue)
+            yield from self._find_work(tx)
+
+    def _recover_tasks(self, tx: TaskTransaction) -> Queries[bool]:
+        """Take over the tasks of dead dispatchers, and of servers that have none. Returns whether there were any."""
         claims, server = self._claims, self._server
-        count = claims.take_over(tx)
-        if count:
+        has_orphans, later_servers = yield from together(claims.has_orphans(tx), claims.later_servers(tx))
+        if has_orphans and (count := claims.take_over(tx)):
             log.warning("took over %d running tasks of %s from a dispatcher that has died", count, server)
         can_claim_tasks = {other.server for other in self._roster.others.values() if other.claimable}
-        for later in later_servers(tx.raw, tx.namespace, server):
-            if later not in can_claim_tasks:
-                claims.recall(tx, later)
-        claims.release_suspect(tx)
-        if self._django:
-            self._django.name_stored_tasks(tx)
-        for lane, (error, missing_s) in self._missing.items():
-            if missing_s >= MISSING_FUNCTION_WAIT_S:
-                self._lanes.fail_overdue(tx, lane, tx.now - MISSING_FUNCTION_WAIT_S, error)
-        self._scan(tx)
-        self._settler.search(tx)
+        deserted = [later for later in later_servers if later not in can_claim_tasks]
+        for later in deserted:
+            claims.recall(tx, later)
+        return bool(has_orphans or deserted)
 
-    def _scan(self, tx: TaskTransaction) -> None:
+    def _find_work(self, tx: TaskTransaction) -> Queries[None]:
+        parts = [self._claims.release_suspect(tx), self._scan(tx), self._settler.search(tx)]
+        if self._django:
+            parts.append(self._django.name_stored_tasks(tx))
+        yield from together(*parts)
+
+    def _scan(self, tx: TaskTransaction) -> Queries[None]:
         """Find the ready and the delayed tasks without relying on notices."""
-        self._lanes.scan(tx)
+        yield from together(self._lanes.scan(tx), self._due_timer.scan(tx))
         self._must_scan = False
-        self._due_timer.scan(tx)
 
     def _shut_down(self) -> None:
         """Store the last outcomes, and give up the claims. Those whose functions may be running last until the exit."""
@@ -498,14 +557,12 @@ class Dispatcher:
                 self._held.outcomes.append(Failed(claim, fate_unknown_error(claim.id), is_running=True))
         with self._transaction() as tx:
             self._progress.store(tx, None)
-            to_settle = (
-                self._claims.record(tx, self._held.outcomes, self._placement.owner_of) if self._held.outcomes else []
-            )
+            to_settle = tx.run(self._claims.record(tx, self._held.outcomes, self._placement.owner_of))
             self._claims.interrupt(tx, [claim.claim_id for claim, _ in running], self._stop_cause)
             # Whatever the journal still lists as running has never reached a runner.
-            unstarted = [claim for claim, is_running in self._claims.held(tx).items() if is_running]
+            unstarted = [claim for claim, is_running in tx.run(self._claims.held(tx)).items() if is_running]
             self._claims.undo(tx, unstarted)
-            self._roster.leave(tx, holds_claims=bool(self._claims.held(tx)))
+            self._roster.leave(tx, holds_claims=bool(tx.run(self._claims.held(tx))))
         blocking.settle(self._transaction, to_settle)
 
     def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:

@@ -31,6 +31,11 @@ class HeldClaims:
         self._unconfirmed: deque[int] = deque(maxlen=64)
         """The serial numbers of the latest claims whose commit has failed, and may have succeeded nevertheless."""
 
+    @property
+    def current(self) -> set[ClaimId]:
+        """The claims that have not been revoked."""
+        return self.ids - self._revoked
+
     def add_outcome(self, outcome: Outcome) -> None:
         is_revoked = self._revoked and outcome.claim.claim_id in self._revoked
         # A function that was told of a cancellation may have returned early, so drop its result. That of an
@@ -55,7 +60,7 @@ class HeldClaims:
 
     def revoke(self, is_running: Mapping[ClaimId, bool]) -> set[ClaimId]:
         """Revoke the claims that the journal no longer lists as running here, and return the newly revoked ones."""
-        revoked = {claim for claim in self.ids - self._revoked if not is_running.get(claim)}
+        revoked = {claim for claim in self.current if not is_running.get(claim)}
         self._revoked |= revoked
         return revoked
 

@@ -40,6 +40,10 @@ UNLIMITED_SLOTS = 1_024
 RESERVATION_NS = 250_000_000
 """How long slots stay reserved for the dispatcher. After that, a stalled journal no longer delays calls."""
 
+RESERVATION_ROUND_TRIPS = 20
+MAX_RESERVATION_NS = 4_000_000_000
+"""A distant journal gets longer: enough round trips for the dispatcher to finish its housekeeping and then claim."""
+
 START_NS = 100_000_000
 """How long a claim may wait in this instance before it is undone."""
 
@@ -98,6 +102,7 @@ class LocalRunner:
         self.offers: deque[Offer] = deque()
         self.outcomes: deque[Outcome] = deque()
         self.failing: frozenset[str] = frozenset()
+        self._reservation_ns = RESERVATION_NS
         self._instance = instance
         self._host = instance.host
         self._scheduler = instance.scheduler
@@ -127,6 +132,10 @@ class LocalRunner:
         if not health.hang or health.is_replaced_if_hung:
             return []
         return [claim for claim in self._overdue.copy().values() if claim is not None]
+
+    def set_round_trip(self, round_trip_ns: int) -> None:
+        """Adapt the reservations to the journal's usual round-trip time. Thread-safe."""
+        self._reservation_ns = max(RESERVATION_NS, min(RESERVATION_ROUND_TRIPS * round_trip_ns, MAX_RESERVATION_NS))
 
     def claimable(self) -> Claimable:
         """Return the functions whose tasks need nothing but a call on this instance. Thread-safe."""
@@ -225,7 +234,7 @@ class LocalRunner:
             self._reserved_since = self._host.now()
         if not self._is_watching:
             self._is_watching = True
-            self._host.call_at(self._reserved_since + RESERVATION_NS, self._check_reservations)
+            self._host.call_at(self._reserved_since + self._reservation_ns, self._check_reservations)
         self._offer(state, slots)
 
     def _offer(self, state: _LaneState, slots: int) -> None:
@@ -243,8 +252,8 @@ class LocalRunner:
     def _check_reservations(self) -> None:
         """Free the reserved slots if the dispatcher has not used them in time, and ask for none until it is back."""
         since = self._reserved_since
-        if since is not None and self._host.now() < since + RESERVATION_NS:
-            self._host.call_at(since + RESERVATION_NS + 1_000_000, self._check_reservations)
+        if since is not None and self._host.now() < since + self._reservation_ns:
+            self._host.call_at(since + self._reservation_ns + 1_000_000, self._check_reservations)
             return
         self._is_watching, self._reserved_since = False, None
         if since is not None:

@@ -73,8 +73,8 @@ class ProgressReports:
                 rows.append(
                     (checkpoint or None, uncommitted or None, stage, digest or None, number, claimed_at, crashes)
                 )
-        if rows:
-            tx.raw.executemany(_STORE, rows)
+        for row in rows:
+            tx.raw.defer(_STORE, row)
         return stored
 
     def forget(self, stored: Reports) -> None:

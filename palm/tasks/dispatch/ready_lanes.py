@@ -22,6 +22,7 @@ from palm.tasks.dispatch.claims import Claims
 from palm.tasks.dispatch.outcomes import Claim
 from palm.tasks.django_tasks import DjangoTasks
 from palm.tasks.notices import lane_tag
+from palm.tasks.queries import Queries
 from palm.tasks.records import Lane
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
@@ -55,9 +56,9 @@ class ReadyLanes:
 
     # -- finding lanes ------------------------------------------------------------------------------------------------
 
-    def scan(self, tx: TaskTransaction) -> None:
+    def scan(self, tx: TaskTransaction) -> Queries[None]:
         """Find all lanes that have ready tasks."""
-        found = self._claims.ready_lanes(tx)
+        found = yield from self._claims.ready_lanes(tx)
         self.pending = dict.fromkeys(found)
         for lane, first in found.items():
             self._first[lane] = first
@@ -91,11 +92,11 @@ class ReadyLanes:
                 self._first[lane] = min(first, self._first[lane])
                 self.pending[lane] = None
 
-    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> float:
+    def oldest_wait(self, tx: TaskTransaction, lane: Lane, name: str) -> Queries[float]:
         """Return since when the tasks have been ready that go before a snoozed task with this Django name."""
         if self._django is not None:
             return self._django.oldest_wait(tx, lane, name)
-        return self._claims.oldest_wait(tx, lane)
+        return self._claims.oldest_wait(lane)
 
     def claim_size(self, lane: Lane) -> int:
         """Return for how many tasks the lane's last claim had room."""
@@ -122,19 +123,23 @@ class ReadyLanes:
 
     # -- taking tasks from them ---------------------------------------------------------------------------------------
 
-    def claim(self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False) -> list[Claim]:
+    def claim(
+        self, tx: TaskTransaction, lane: Lane, count: int, *, leaves_retries: bool = False
+    ) -> Queries[list[Claim]]:
         """Claim the lane's next tasks. With `leaves_retries`, skip the retries that have only just become due."""
         self._claim_sizes[lane] = count
         # While tenants take turns, a claim may pass over lower row numbers, so `_first` must stay where it is.
         is_in_order = lane not in self._claims.plain_turn_at
         if self._django is not None:
-            return self._claim_django_tasks(self._django, tx, lane, count, is_in_order)
+            return (yield from self._claim_django_tasks(self._django, tx, lane, count, is_in_order))
         first = self._first[lane]
         if leaves_retries:
             is_no_fresh_retry = "(failed_tries = 0 OR due_at < ?)"
-            claims, has_more = self._claims.claim(tx, lane, first, count, is_no_fresh_retry, tx.now - LEAVE_RETRIES_S)
+            claims, has_more = yield from self._claims.claim(
+                tx, lane, first, count, is_no_fresh_retry, tx.now - LEAVE_RETRIES_S
+            )
         else:
-            claims, has_more = self._claims.claim(tx, lane, first, count)
+            claims, has_more = yield from self._claims.claim(tx, lane, first, count)
         self._give_snooze_turns(lane, claims)
         if claims and is_in_order:
             self._first[lane] = claims[-1].number + 1
@@ -144,8 +149,8 @@ class ReadyLanes:
 
     def _claim_django_tasks(
         self, django: DjangoTasks, tx: TaskTransaction, lane: Lane, count: int, is_in_order: bool
-    ) -> list[Claim]:
-        claims, next_first, more_at = django.claim(tx, lane, self._first[lane], count)
+    ) -> Queries[list[Claim]]:
+        claims, next_first, more_at = yield from django.claim(tx, lane, self._first[lane], count)
         self._give_snooze_turns(lane, claims)
         if is_in_order:
             self._first[lane] = next_first
@@ -162,20 +167,20 @@ class ReadyLanes:
             first = min(first, self._postponed[lane].first)
         self._postponed[lane] = _Postponement(until, first)
 
-    def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> list[Claim]:
+    def claim_keyless(self, tx: TaskTransaction, lane: Lane, count: int) -> Queries[list[Claim]]:
         """Claim only tasks without a key. The lane stays pending for the others."""
-        claims, _ = self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")
+        claims, _ = yield from self._claims.claim(tx, lane, self._first[lane], count, "key IS NULL")
         self._give_snooze_turns(lane, claims)
         return claims
 
-    def move(self, tx: TaskTransaction, lane: Lane, server: str) -> None:
+    def move(self, tx: TaskTransaction, lane: Lane, server: str) -> Queries[None]:
         """Pass a batch of the lane's tasks to another server's dispatchers."""
-        has_more = self._claims.move(tx, lane, self._first[lane], server)
+        has_more = yield from self._claims.move(tx, lane, self._first[lane], server)
         if not has_more:
             self.pending.pop(lane, None)
 
-    def fail_overdue(self, tx: TaskTransaction, lane: Lane, due_before: float, error: PalmError) -> None:
+    def fail_overdue(self, tx: TaskTransaction, lane: Lane, due_before: float, error: PalmError) -> Queries[None]:
         """Fail the lane's oldest ready tasks if they have been due since `due_before`."""
-        rows = self._claims.select_ready(tx, "number, due_at", lane, 0, MAX_SWEEP_TASKS)
+        [rows] = yield [self._claims.select_ready(tx, "number, due_at", lane, 0, MAX_SWEEP_TASKS)]
         overdue = [number for number, due_at in rows if (due_at or 0) <= due_before]
         tx.fail(dict.fromkeys(overdue, error))

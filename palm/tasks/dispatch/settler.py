@@ -10,6 +10,7 @@ from typing import Callable, Collection
 
 from palm.tasks import blocking, conditions
 from palm.tasks.dispatch import timers
+from palm.tasks.queries import Queries, together
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction
 
 
@@ -43,12 +44,16 @@ class Settler:
         if self._check_from is None or first < self._check_from:
             self._check_from = first
 
-    def search(self, tx: TaskTransaction) -> None:
+    def search(self, tx: TaskTransaction) -> Queries[None]:
         """Find the work that no notice has announced."""
-        self._undecided_from = conditions.decide_some(tx, self._undecided_from)
-        self._check_from = min(blocking.unchecked(tx, 0), default=None)
-        self._late_servers = blocking.servers_past_deadline(tx)
-        self._must_delete = bool(timers.past_keep(tx, self._server, 1))
+        (decided, self._undecided_from), unchecked, self._late_servers, old = yield from together(
+            conditions.decide_some(tx, self._undecided_from),
+            blocking.unchecked(tx, 0),
+            blocking.servers_past_deadline(tx),
+            timers.past_keep(tx, self._server, 1),
+        )
+        self._check_from = min([*decided, *unchecked], default=None)
+        self._must_delete = bool(old)
 
     def work(self, numbers: Collection[int]) -> None:
         """Settle these tasks, whose outcomes were just stored, and do a batch of each kind of other work."""
@@ -64,15 +69,14 @@ class Settler:
         late: list[int] = []
         if self._has_tasks_to_find:
             with self._transaction() as tx:
-                if self._check_from is not None:
-                    unchecked = blocking.unchecked(tx, self._check_from)
-                if self._late_servers:
-                    late = blocking.past_deadline(tx, self._late_servers[-1])
-                elif unchecked:
-                    late = blocking.past_deadline(tx, self._server)
+                find_late = blocking.past_deadline(tx, self._late_servers[-1] if self._late_servers else self._server)
+                if self._check_from is None:
+                    late = tx.run(find_late)
+                else:
+                    unchecked, late = tx.run(together(blocking.unchecked(tx, self._check_from), find_late))
                 numbers = {*numbers, *unchecked, *blocking.expire(tx, late)}
                 if len(unchecked) == MAX_SWEEP_TASKS:  # a new task must not wait until a whole backlog has been checked
-                    numbers.update(blocking.unchecked(tx, unchecked[-1], newest=True))
+                    numbers.update(tx.run(blocking.unchecked(tx, unchecked[-1], newest=True)))
         blocking.settle(self._transaction, numbers)
         # After a full batch there may be more, which waits for the next iteration so that tasks can start meanwhile.
         self._check_from = unchecked[-1] + 1 if len(unchecked) == MAX_SWEEP_TASKS else None

@@ -9,9 +9,9 @@ gives one turn, so a backlog cannot starve the snoozed tasks either. Earlier rel
 from __future__ import annotations
 
 from math import inf
-from operator import itemgetter
 
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import Lane
 from palm.tasks.states import IS_SNOOZED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
@@ -39,9 +39,9 @@ class Snoozes:
     def are_waiting(self) -> bool:
         return bool(self._first_due_at)
 
-    def find_due(self, tx: TaskTransaction, since: float) -> float:
+    def find_due(self, tx: TaskTransaction, since: float) -> Queries[float]:
         """Take note of the tasks that became due from `since` on. Returns their last due time, or -inf."""
-        rows = tx.execute(
+        rows = yield from query(
             f"SELECT queue, resume_stage, name, MIN(due_at), MAX(due_at) {_DUE} GROUP BY queue, resume_stage, name",
             [tx.namespace, self._server, since, tx.now],
         )
@@ -54,27 +54,35 @@ class Snoozes:
 
     def queue_in_turn(self, tx: TaskTransaction) -> None:
         """Make those of the tasks ready that have no earlier task ahead of them, or that get a turn."""
-        for (lane, name), first_due_at in sorted(self._first_due_at.items(), key=itemgetter(1)):
-            until = min(tx.now, self._lanes.oldest_wait(tx, lane, name))
-            if first_due_at <= until:
-                self._queue(tx, lane, name, until, max(self._lanes.claim_size(lane), BATCH_TASKS))
-            elif turns := self._lanes.snooze_turns(tx, lane, name):
-                self._queue(tx, lane, name, tx.now, turns)
+        names: dict[Lane, list[str]] = {}
+        for lane, name in sorted(self._first_due_at, key=self._first_due_at.__getitem__):
+            names.setdefault(lane, []).append(name)
+        tx.run(together(*(self._queue_lane(tx, lane, names[lane]) for lane in names)))
 
-    def _queue(self, tx: TaskTransaction, lane: Lane, name: str, until: float, limit: int) -> None:
+    def _queue_lane(self, tx: TaskTransaction, lane: Lane, names: list[str]) -> Queries[None]:
+        for name in names:
+            until = min(tx.now, (yield from self._lanes.oldest_wait(tx, lane, name)))
+            if self._first_due_at[lane, name] <= until:
+                yield from self._queue(tx, lane, name, until, max(self._lanes.claim_size(lane), BATCH_TASKS))
+            elif turns := self._lanes.snooze_turns(tx, lane, name):
+                yield from self._queue(tx, lane, name, tx.now, turns)
+
+    def _queue(self, tx: TaskTransaction, lane: Lane, name: str, until: float, limit: int) -> Queries[None]:
         start = [tx.namespace, self._server, self._first_due_at.pop((lane, name))]
         line = [lane.key, lane.stage, name]
-        rows = tx.execute(
+        rows = yield from query(
             f"SELECT due_at, number {_DUE_IN_LANE} ORDER BY due_at LIMIT ?",
             [*start, until, *line, min(limit, MAX_SWEEP_TASKS)],
         )
         numbers = _in_claim_order([number for _, number in sorted(rows)], self._lanes.claim_size(lane))
         # Another dispatcher may have queued one meanwhile, and it may even have snoozed again.
         sql = "SELECT number FROM palm_tasks WHERE state || '' = 'scheduled' AND due_at <= ? AND number {numbers}"
-        locked = first_column(tx.for_tasks(f"{sql} {tx.skip_changing}", numbers, until))
-        tx.update_waiting("state = 'ready'", locked)
+        locked = yield from tx.query_tasks(f"{sql} {tx.skip_changing}", numbers, until)
         self._lanes.use_snooze_turns(lane, len(locked))
-        left = tx.execute(f"SELECT due_at {_DUE_IN_LANE} ORDER BY due_at LIMIT 1", [*start, tx.now, *line])
+        _, left = yield from together(
+            tx.change_waiting("state = 'ready'", first_column(locked)),
+            query(f"SELECT due_at {_DUE_IN_LANE} ORDER BY due_at LIMIT 1", [*start, tx.now, *line]),
+        )
         if left:
             self._first_due_at[lane, name] = left[0][0]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from math import inf
 
+from palm.tasks.queries import Queries, query
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S
 from palm.tasks.transaction import TaskTransaction
 
@@ -13,40 +14,64 @@ SNAPSHOT_SWEEP_INTERVAL_S = 30.0
 is one for every heartbeat.
 """
 
+SLOW_SWEEP_S = HEARTBEAT_INTERVAL_S / 2
+"""A sweep that takes this long is followed by a pause of three times its duration, in which tasks can start."""
+
+MAX_PAUSE_S = 10.0
+"""Behind a pooler no notices arrive, so a longer pause would delay new tasks."""
+
 
 class SweepTimer:
     """A *full* sweep searches the whole table. Any other continues from remembered positions. Times are monotonic."""
 
     def __init__(self) -> None:
-        self.due_at = -inf
+        self._due_at = -inf
+        self._has_heartbeat = False
+        """Whether there has been a heartbeat since the last sweep."""
         self._full_sweep_at = -inf
         """When the whole table was last searched."""
         self._snapshot: str | None = None
-        """The database's oldest snapshot at the last sweep."""
+        """The database's oldest snapshot at the last heartbeat."""
+        self._swept_snapshot: str | None = None
+        """The same at the heartbeat before the last sweep."""
+
+    @property
+    def is_due(self) -> bool:
+        return self._has_heartbeat and time.monotonic() >= self._due_at
+
+    def on_heartbeat(self, tx: TaskTransaction) -> Queries[None]:
+        """Read the oldest snapshot, which would cost the sweep a round trip of its own."""
+        self._snapshot = yield from _oldest_snapshot(tx)
+        self._has_heartbeat = True
 
     def request_full_sweep(self) -> None:
-        self.due_at = self._full_sweep_at = -inf
+        self._due_at = self._full_sweep_at = -inf
 
-    def needs_full_sweep(self, tx: TaskTransaction) -> bool:
-        """Call this once in each sweep."""
-        before, self._snapshot = self._snapshot, _oldest_snapshot(tx)
-        is_snapshot_held = before is not None and before == self._snapshot
+    def needs_full_sweep(self) -> bool:
+        is_snapshot_held = self._snapshot is not None and self._snapshot == self._swept_snapshot
         return not is_snapshot_held or time.monotonic() - self._full_sweep_at >= SNAPSHOT_SWEEP_INTERVAL_S
 
     def on_full_sweep(self) -> None:
         self._full_sweep_at = time.monotonic()
 
-    def schedule_next(self, heartbeat_at: float) -> None:
-        # A slow sweep must leave time in which tasks can start.
-        self.due_at = max(heartbeat_at, time.monotonic() + HEARTBEAT_INTERVAL_S / 2)
+    def schedule_next(self, began_at: float, heartbeat_at: float) -> None:
+        """Record the end of a sweep, given the time of its beginning and that of the next heartbeat."""
+        self._has_heartbeat, self._swept_snapshot = False, self._snapshot
+        now = time.monotonic()
+        duration_s = now - began_at
+        if duration_s < SLOW_SWEEP_S:
+            self._due_at = heartbeat_at
+        else:
+            self._due_at = now + min(3 * duration_s, MAX_PAUSE_S)
 
 
-def _oldest_snapshot(tx: TaskTransaction) -> str | None:
+def _oldest_snapshot(tx: TaskTransaction) -> Queries[str | None]:
     """Return a value that stays the same for as long as one transaction keeps PostgreSQL from removing old rows."""
     if tx.dialect == "sqlite":
         return None
-    [(oldest,)] = tx.execute(
+    rows = yield from query(
         "SELECT CAST(backend_xmin AS TEXT) FROM pg_stat_activity WHERE datname = current_database() "
         "OR datname IS NULL ORDER BY age(backend_xmin) DESC NULLS LAST LIMIT 1"
-    ) or [(None,)]
+    )
+    [(oldest,)] = rows or [(None,)]
     return None if oldest is None else str(oldest)

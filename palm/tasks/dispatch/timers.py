@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from math import inf, nextafter
 
+from palm.ports.journal import Row
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.snoozes import Snoozes
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.schedules import enqueue_due_schedules, next_schedule_at
 from palm.tasks.states import FINAL_STATES, IS_NOT_NEEDED, IS_SNOOZED
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
@@ -46,14 +48,15 @@ class DueTimer:
         if self.due_at > tx.now:
             return
         enqueue_due_schedules(tx, self._server, self.declared)
-        last_snoozed_at = self._snoozes.find_due(tx, self._since)
-        due_times = _start_due(tx, self._server, self._since)
-        if due_times:
-            self._since = due_times[-1]
-        if len(due_times) < MAX_SWEEP_TASKS:
+        last_snoozed_at, due = tx.run(
+            together(self._snoozes.find_due(tx, self._since), _lock_due(tx, self._server, self._since))
+        )
+        if due:
+            _, self._since = due[-1]
+        if len(due) < MAX_SWEEP_TASKS:
             # Snoozed tasks stay in the index, so move past them. Otherwise the timer would fire again at once.
             self._since = max(self._since, nextafter(last_snoozed_at, inf))
-        self.poll(tx)
+        tx.run(together(tx.change_waiting("state = 'ready'", first_column(due)), self.poll(tx)))
 
     def queue_snoozed(self, tx: TaskTransaction) -> None:
         """Make the snoozed tasks ready whose turn has come. Call this after the transaction's claims."""
@@ -61,55 +64,54 @@ class DueTimer:
         if self._snoozes.are_waiting:
             self.due_at = min(self.due_at, tx.now + SNOOZED_POLL_S)
 
-    def poll(self, tx: TaskTransaction) -> None:
+    def poll(self, tx: TaskTransaction) -> Queries[None]:
         """Find the next due time, from the remembered position on."""
-        self.due_at = next_due(tx, self._server, self._since, self.declared)
+        self.due_at = yield from next_due(tx, self._server, self._since, self.declared)
         if self._snoozes.are_waiting:
             self.due_at = min(self.due_at, tx.now + SNOOZED_POLL_S)
 
-    def scan(self, tx: TaskTransaction) -> None:
+    def scan(self, tx: TaskTransaction) -> Queries[None]:
         """Find the next due time without relying on notices."""
         self._since = 0.0
-        self.poll(tx)
+        yield from self.poll(tx)
 
 
-def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> float:
+def next_due(tx: TaskTransaction, server: str, since: float, declared: str) -> Queries[float]:
     """Return the first time from `since` on at which a delayed task is due, or the next firing of a schedule if that is
     earlier. Returns infinity if there is neither. `declared` is the text of the dispatcher's `Declarations`.
     """
-    rows = tx.execute(
+    next_task = query(
         f"SELECT due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? ORDER BY due_at LIMIT 1",
         [tx.namespace, server, since],
     )
-    return min([next_schedule_at(tx, server, declared), *(due_at for (due_at,) in rows)])
+    rows, firing_at = yield from together(next_task, next_schedule_at(tx, server, declared))
+    return float(min([firing_at, *(due_at for (due_at,) in rows)]))
 
 
-def _start_due(tx: TaskTransaction, server: str, since: float) -> list[float]:
-    """Mark a batch of delayed tasks as ready, except those that have snoozed. Returns their due times, in order."""
-    rows = tx.execute(
+def _lock_due(tx: TaskTransaction, server: str, since: float) -> Queries[list[Row]]:
+    """Lock a batch of the delayed tasks that are due and have not snoozed. Returns their rows and times, in order."""
+    return query(
         f"SELECT number, due_at {_OF_SERVER} AND state = 'scheduled' AND due_at >= ? AND due_at <= ? "
         f"AND NOT {IS_SNOOZED} ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {tx.skip_changing}",
         [tx.namespace, server, since, tx.now],
     )
-    tx.update_waiting("state = 'ready'", first_column(rows))
-    return [due_at for _, due_at in rows]
 
 
-def past_keep(tx: TaskTransaction, server: str, limit: int) -> list[int]:
-    """List finished tasks whose retention period has passed."""
-    numbers: list[int] = []
+def past_keep(tx: TaskTransaction, server: str, limit: int, lock: str = "") -> Queries[list[int]]:
+    """List finished tasks whose retention period has passed. `lock` is the query's locking clause."""
+    statements = []
     for state in FINAL_STATES:
-        rows = tx.execute(
+        sql = (
             f"SELECT number {_OF_SERVER} AND state = '{state}' AND due_at <= ? AND is_watched = 0 AND holder IS NULL "
-            f"AND finished_at <= ? AND {IS_NOT_NEEDED} ORDER BY due_at LIMIT ? {tx.skip_locked}",
-            [tx.namespace, server, tx.now, tx.now - FAILED_ROW_S * (state == "failed"), limit - len(numbers)],
+            f"AND finished_at <= ? AND {IS_NOT_NEEDED} ORDER BY due_at LIMIT ? {lock}"
         )
-        numbers += first_column(rows)
-    return numbers
+        statements.append((sql, [tx.namespace, server, tx.now, tx.now - FAILED_ROW_S * (state == "failed"), limit]))
+    found = yield statements
+    return [number for rows in found for (number,) in rows][:limit]
 
 
 def delete_past_keep(tx: TaskTransaction, server: str) -> bool:
     """Delete a few of the tasks that `past_keep` lists. Returns True if there may be more."""
-    numbers = past_keep(tx, server, MAX_DELETED_TASKS)
-    tx.for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
+    numbers = tx.run(past_keep(tx, server, MAX_DELETED_TASKS, tx.skip_locked))
+    tx.defer_for_tasks("DELETE FROM palm_tasks WHERE number {numbers}", numbers)
     return len(numbers) == MAX_DELETED_TASKS
