@@ -23,7 +23,7 @@ import pytest
 
 from palm import AsyncClient, Client, ConnectorError, Files, JobTakenOver, JournalError, Kafka
 from palm.errors import BadRequest
-from palm.lab.mutation import mutant, prepend, replace_name, replace_result
+from palm.lab.mutation import mutant, prepend, replace_result
 from palm.sim.user_code.effects import Effect, Pause
 from palm.testing import Simulation
 from tests.connectors.night_servers import COLUMNS, FAILS, FILTERED, MISFIT, NAMES, SOLD, Order
@@ -465,16 +465,20 @@ PLANTED_BUGS = {
         "deleted wrongly",
     ),
     "replaces without a result": (
-        "sink.replacement:Replacement._reason_to_keep",
+        "sink.replacement:_reason_to_keep",
         replace_result("''"),
         "deleted wrongly",
     ),
     "deletes before it publishes": (
-        "sink.replacement:Replacement._carry_out",
+        "sink.replacement:Replacement._run_plan",
         prepend("remove_all(self._location, replaced)"),
         "deleted before",
     ),
-    "forgets to delete after a crash": ("sink.replacement:Replacement.open", replace_name("_unpack", "[]"), "is left"),
+    "forgets to delete after a crash": (
+        "sink.replacement:Replacement._resume_plan",
+        prepend("if self._state.load_plan(): self._state.save_plan([])"),
+        "is left",
+    ),
     "escapes nothing": ("sink.partitioning:escape", replace_result("text"), "DuckDB reads|a row is missing"),
     "uses a cursor of names": (
         "source.finished_files:FinishedFiles.compare",

@@ -53,6 +53,10 @@ class Folder:
         assert len(found) == len(set(found)), "a row is repeated"
         return set(found)
 
+    def hidden_rows(self) -> set[int]:
+        names = [name for name in self.names() if name.endswith((".staged", ".attempt"))]
+        return {json.loads(self.fs.cat_file(f"{self.root}/{name}"))["n"] for name in names}
+
 
 class Job:
     def __init__(self, process: Process, folder: Folder, *, is_direct: bool = False) -> None:
@@ -174,62 +178,84 @@ def test_jobs_that_overlap_delete_only_what_they_found_at_their_start(process: P
     def check(seed: int) -> None:
         rng = Random(seed)
         folder = new_folder(rng.choice([tmp_path, "memory://replaced"]), is_partitioned=rng.random() < 0.7)
-        jobs = [Job(process, folder, is_direct=rng.random() < 0.5) for _ in range(3)]
-        found: dict[Job, set[int]] = {}
-        deletable: set[int] = set()
-        interrupted: set[Job] = set()
-
-        def run(job: Job) -> Iterator[None]:
-            """Take one step of a job at a time, so that the other jobs can come between any two."""
-            found[job] = folder.rows()
-            for night in range(rng.randint(1, 2)):
-                job.open()
-                yield
-                write = job.new_write(rng.sample(range(3), rng.randint(1, 2)))
-                yield from survive(job, write)
-                days = {number: day for other in jobs for number, day in other.rows.items()}
-                deletable.update(number for number in found[job] if days[number] in job.rows.values())
-                if interrupted:
-                    reach("a job is interrupted while another finishes")
-                yield from survive(job, job.finish)
-                if night:
-                    reach("a later run")
-
-        def survive(job: Job, action: Callable[[], None]) -> Iterator[None]:
-            while is_stopped_in(job, action):
-                reach("a crash")
-                interrupted.add(job)
-                yield
-                while is_stopped_in(job, job.open):
-                    yield
-                interrupted.discard(job)
-            yield
-
-        def is_stopped_in(job: Job, action: Callable[[], None]) -> bool:
-            try:
-                return job.is_killed_in(action, rng.choice([None, rng.randrange(25)]))
-            except ConnectorError:  # a job that has replaced this one's files has yet to delete the older ones
-                assert interrupted - {job}
-                return True
-
-        runs, seen = list(map(run, jobs)), set[int]()
-        while runs:
-            index = rng.choice([0, 0, rng.randrange(len(runs))])
-            try:
-                next(runs[index])
-            except StopIteration:
-                del runs[index]
-            seen |= (rows := folder.rows())
-            assert seen - rows <= deletable
-        written = {number: day for job in jobs for number, day in job.rows.items()}
-        assert folder.rows() == written.keys() - deletable
-        assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
-        if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
-            # Limit in docs/nightly-jobs.md: "Two jobs that replace a folder at the same time may therefore leave both
-            # outputs."
-            reach("both outputs stay")
+        overlap_jobs(process, folder, rng)
 
     check()
+
+
+@pytest.mark.reaches("a crash", "a job is interrupted while another finishes")
+def test_jobs_that_overlap_in_a_bucket_lose_no_row(process: Process) -> None:
+    @random_examples(20)
+    def check(seed: int) -> None:
+        rng = Random(seed)
+        with object_store() as store:
+            store.vary_server(rng)
+            process.connect(store, rng)
+            overlap_jobs(process, new_folder(ROOT, is_partitioned=rng.random() < 0.7), rng)
+
+    check()
+
+
+def overlap_jobs(process: Process, folder: Folder, rng: Random) -> None:
+    jobs = [Job(process, folder, is_direct=rng.random() < 0.5) for _ in range(3)]
+    found: dict[Job, set[int]] = {}
+    deletable: set[int] = set()
+    interrupted: set[Job] = set()
+    half_moved: set[int] = set()
+
+    def run(job: Job) -> Iterator[None]:
+        """Take one step of a job at a time, so that the other jobs can come between any two."""
+        found[job] = folder.rows()
+        for night in range(rng.randint(1, 2)):
+            job.open()
+            yield
+            write = job.new_write(rng.sample(range(3), rng.randint(1, 2)))
+            yield from survive(job, write)
+            days = {number: day for other in jobs for number, day in other.rows.items()}
+            deletable.update(number for number in found[job] if days[number] in job.rows.values())
+            if interrupted:
+                reach("a job is interrupted while another finishes")
+            yield from survive(job, job.finish)
+            if night:
+                reach("a later run")
+
+    def survive(job: Job, action: Callable[[], None]) -> Iterator[None]:
+        while is_stopped_in(job, action):
+            reach("a crash")
+            interrupted.add(job)
+            yield
+            while is_stopped_in(job, job.open):
+                yield
+            interrupted.discard(job)
+        yield
+
+    def is_stopped_in(job: Job, action: Callable[[], None]) -> bool:
+        try:
+            return job.is_killed_in(action, rng.choice([None, rng.randrange(25)]))
+        except ConnectorError:  # a job that has replaced this one's files has yet to delete the older ones
+            assert interrupted - {job}
+            return True
+
+    runs, seen = list(map(run, jobs)), set[int]()
+    while runs:
+        index = rng.choice([0, 0, rng.randrange(len(runs))])
+        try:
+            next(runs[index])
+        except StopIteration:
+            del runs[index]
+        seen |= (rows := folder.rows())
+        assert seen - rows <= deletable
+        if folder.url.startswith(ROOT):
+            half_moved |= rows & folder.hidden_rows()
+    written = {number: day for job in jobs for number, day in job.rows.items()}
+    # Limit in docs/nightly-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
+    # would write its last rows again on top of the correction."
+    assert folder.rows() - (deletable & half_moved) == written.keys() - deletable
+    assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
+    if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
+        # Limit in docs/nightly-jobs.md: "Two jobs that replace a folder at the same time may therefore leave both
+        # outputs."
+        reach("both outputs stay")
 
 
 def test_the_old_files_stay_if_the_hidden_directory_is_removed_at_any_step(process: Process, tmp_path: Path) -> None:

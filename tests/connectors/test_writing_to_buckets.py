@@ -258,7 +258,7 @@ def test_replacement_takes_a_copy_for_each_file_and_a_read_if_partitions_stay(la
     assert counts["head"] <= 8 + counts["read"]  # unlike s3fs, this store shows no ETag with a download
 
 
-@pytest.mark.parametrize(("file", "limit"), [("{id}", 7), ("{id}.jsonl", 9), ("{id}.parquet", 11), ("all.csv", 20)])
+@pytest.mark.parametrize(("file", "limit"), [("{id}", 7), ("{id}.jsonl", 9), ("{id}.parquet", 10), ("all.csv", 20)])
 def test_sink_starts_and_ends_in_few_round_trips(lake, store, file, limit):
     lake.load("job", days([1]), file)
     assert in_turn(store.requests) <= limit
