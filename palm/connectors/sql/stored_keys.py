@@ -114,7 +114,7 @@ class StoredKeys:
             for number, *key in answer
         }
 
-    def _try_batch(self, statements: list[Statement], *, tolerated: tuple[str, ...]) -> list[list[Row]]:
+    def _try_batch(self, statements: Sequence[Statement], *, tolerated: tuple[str, ...]) -> list[list[Row]]:
         """Run the statements. If one fails for a `tolerated` reason, undo all of them and return an empty list."""
         self._tx.defer("SAVEPOINT palm_keys")
         try:

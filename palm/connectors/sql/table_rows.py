@@ -6,7 +6,7 @@ from functools import cache
 from itertools import repeat
 from typing import Any, Callable, Iterable, Sequence
 
-from palm.connectors.files.writers import foreign_columns
+from palm.connectors.files.formats.writers import foreign_columns
 from palm.connectors.row_order import Cells
 from palm.connectors.sql.column_mapping import for_postgres, for_sqlite, in_json_form
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
