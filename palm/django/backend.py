@@ -86,7 +86,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         """Return one of this backend's tasks, and its payload."""
         table = self._table()
         try:
-            stored, payload = table.read(id := check_id(result_id)), table.payload(id)
+            stored, payload = table.read_with_payload(check_id(result_id))
         except (NoSuchTask, BadRequest) as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
         server = server_of(stored.info)

@@ -19,7 +19,7 @@ from palm.errors import (
     NoSuchTask,
 )
 from palm.payloads.declared import StringForm
-from palm.ports.journal import Journal, Row, Transaction, confirmed_reads
+from palm.ports.journal import Journal, Row, Statement, Transaction, confirmed_reads
 from palm.tasks import blocking, conditions
 from palm.tasks.compensations import Compensation, compensations_of
 from palm.tasks.insertion import Insertion
@@ -42,6 +42,7 @@ from palm.wire.metadata import decode_metadata
 MAX_SETTLE_ROUNDS = 100
 """How far a client follows a chain of dependents that fail one after another."""
 
+_STORED_COLUMNS = f"number, result_count, result_form, result, dispatcher, {INFO_COLUMNS}"
 _NOT_EXPIRED = f"NOT {IS_PAST_KEEP}"
 _ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
 """The SQL condition that a task's route includes the function of a `function_pattern`, or that it has this name."""
@@ -92,10 +93,11 @@ class TaskTable:
 
     def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
-        columns = f"number, result_count, result_form, result, dispatcher, {INFO_COLUMNS}"
-        number, count, form, result, dispatcher, *rest = self._read(id, columns)
-        results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-        return StoredTask(number, info_of(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
+        return _stored_task(self._read(id, _STORED_COLUMNS))
+
+    def read_with_payload(self, id: str) -> tuple[StoredTask, bytes]:
+        row = self._read(id, f"payload, {_STORED_COLUMNS}")
+        return _stored_task(row[1:]), bytes(row[0])
 
     def route(self, id: str) -> Route:
         return parse_queue(self.look_up(id, "queue")[0]).route
@@ -245,8 +247,7 @@ class TaskTable:
 
     def paused(self) -> list[str]:
         """List the targets that are paused."""
-        with self.journal.transaction(read_only=True) as tx:
-            rows = tx.execute("SELECT target FROM palm_task_pauses WHERE namespace = ?", [self.namespace])
+        [rows] = self.journal.read([("SELECT target FROM palm_task_pauses WHERE namespace = ?", [self.namespace])])
         return sorted(target for (target,) in rows)
 
     def latest(
@@ -316,7 +317,10 @@ class TaskTable:
 
     def look_up(self, id: str, columns: str) -> Row:
         """Like `find`, in a transaction of its own."""
-        with self.journal.transaction(read_only=True) as tx:
+        [rows] = self.journal.read([self._query_by_id(id, columns)])
+        if rows:
+            return rows[0]
+        with self.journal.transaction(read_only=True) as tx:  # confirms the answer NoSuchTask
             return self.find(tx, id, columns)
 
     def servers(self, tx: Transaction) -> list[str]:
@@ -325,13 +329,14 @@ class TaskTable:
 
     def find(self, tx: Transaction, id: str, columns: str) -> Row:
         """Return columns of a task. Raises NoSuchTask if it does not exist, or is past its `keep`."""
-        rows = tx.execute(
-            f"SELECT {columns} FROM palm_tasks WHERE namespace = ? AND id = ? AND {_NOT_EXPIRED}",
-            [self.namespace, id, time.time()],
-        )
+        rows = tx.execute(*self._query_by_id(id, columns))
         if not rows:
             raise self._no_such_task(id)
         return rows[0]
+
+    def _query_by_id(self, id: str, columns: str) -> Statement:
+        sql = f"SELECT {columns} FROM palm_tasks WHERE namespace = ? AND id = ? AND {_NOT_EXPIRED}"
+        return sql, [self.namespace, id, time.time()]
 
     def _no_such_task(self, id: str) -> NoSuchTask:
         return NoSuchTask(
@@ -346,12 +351,20 @@ def later_servers(tx: Transaction, namespace: str, server: str) -> list[str]:
 
 
 def _servers_where(tx: Transaction, where: str, *values: str) -> list[str]:
-    servers = [""]
-    while rows := tx.execute(
-        f"SELECT server FROM palm_tasks WHERE {where} AND server > ? ORDER BY server LIMIT 1", [*values, servers[-1]]
-    ):
-        servers.append(rows[0][0])
-    return servers[1:]
+    next_server = f"SELECT server FROM palm_tasks WHERE {where} AND server > previous ORDER BY server LIMIT 1"
+    first_server = f"SELECT server FROM palm_tasks WHERE {where} AND server > '' ORDER BY server LIMIT 1"
+    rows = tx.execute(
+        f"SELECT previous FROM (WITH RECURSIVE servers (previous) AS (SELECT ({first_server}) UNION ALL "
+        f"SELECT ({next_server}) FROM servers WHERE previous IS NOT NULL) SELECT previous FROM servers) AS found",
+        [*values, *values],
+    )
+    return [server for (server,) in rows if server is not None]
+
+
+def _stored_task(row: Row) -> StoredTask:
+    number, count, form, result, dispatcher, *rest = row
+    results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
+    return StoredTask(number, info_of(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
 
 
 def _stored_states(state: str | None) -> list[str]:

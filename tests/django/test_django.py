@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -66,6 +67,14 @@ def test_model_of_checkpoints(vendor: str, tmp_path: Path, request: pytest.Fixtu
         url = urlsplit(request.getfixturevalue("postgres_url"))
         database |= {"NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port, "USER": url.username}
     run_file("checkpoints.py", tmp_path, request.config, DATABASE=json.dumps(database))
+
+
+@pytest.mark.sample("psycopg-pgbouncer_url", "psycopg2-postgres_url")
+@pytest.mark.parametrize("server", ["postgres_url", "pgbouncer_url"])
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_round_trips(driver: str, server: str, request: pytest.FixtureRequest) -> None:
+    command = [sys.executable, "-m", "tests.django.round_trips", driver, request.getfixturevalue(server)]
+    subprocess.run(command, cwd=ROOT, check=True)  # a forked process would have imported psycopg already
 
 
 @pytest.mark.long
