@@ -37,6 +37,7 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Collection
+from copy import copy
 from typing import Any
 
 from aiohttp import hdrs, web
@@ -77,7 +78,7 @@ class Gateway:
         self._client = client
         self._drain = Drain()
         store = client.dead_letters
-        self._monitoring = Monitoring(client, store, JournalWatch(client.task_table), namespace)
+        self._monitoring = Monitoring(client, store, JournalWatch(copy(client.task_table)), namespace)
         self._websockets = WebSocketRoute(client, memory)
         self._guard = Guard(tokens, public_urls)
         calls = self._calls = CallRoutes(client, memory, self._drain)

@@ -9,6 +9,7 @@ from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 from palm.core.route import parse_route
 from palm.errors import PalmError
+from palm.gateway.network_time import MeteredJournal
 from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.named_jobs.status import JobStatus
 from palm.runtime.client.route_text import route_text
@@ -27,7 +28,8 @@ MAX_ERROR_LENGTH = 300
 MIN_INTERVAL_S = 0.5
 IDLE_FACTOR = 20
 """The pause between reads of the journal, as a multiple of the shorter of the last two reads. Counting millions of
-tasks is always slow, and a longer pause limits the load. A single slow read may only have waited for a lock.
+tasks is always slow, and a longer pause limits the load. A single slow read may only have waited for a lock. Time on
+the network does not count.
 """
 
 WAIT_S = 0.5
@@ -80,11 +82,12 @@ class JournalView(NamedTuple):
 
 class JournalWatch:
     """Reads the journal on demand in a background thread, so that a slow or unreachable database does not block the
-    caller.
+    caller. It needs a `table` that nothing else uses, because it meters the table's requests.
     """
 
     def __init__(self, table: TaskTable) -> None:
         self._table = table
+        table.journal = self._journal = MeteredJournal(table.journal)
         self._view = JournalView()
         self._reading: asyncio.Task[None] | None = None
         self._stale_at = 0.0
@@ -101,7 +104,8 @@ class JournalWatch:
 
     def _refresh(self) -> None:
         table, started_at = self._table, time.monotonic()
-        journal, pause_s = table.journal, MIN_INTERVAL_S
+        journal, pause_s = self._journal, MIN_INTERVAL_S
+        journal.reset()
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
                 backlogs, failed = counts.backlogs(table), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
@@ -118,13 +122,13 @@ class JournalWatch:
                     groups,
                     table.paused(),
                     workers.functions(table),
-                    counts.backlogs_by_name(table),
+                    counts.backlogs_by_name(table, has_caught_up=True),
                     explanations.holders(table),
                     last_failures=self._last_failures(),
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
                 self._failures = failures
-                read_s = time.monotonic() - started_at
+                read_s = time.monotonic() - started_at - journal.network_s
                 pause_s = max(pause_s, IDLE_FACTOR * min(read_s, self._last_read_s))
                 self._last_read_s = read_s
             else:
@@ -136,11 +140,8 @@ class JournalWatch:
     def _last_failures(self) -> dict[str, float]:
         """Return the time of each server's latest failure, and remember it after the task has left the journal."""
         known = dict(self._view.last_failures or {})
-        with self._table.journal.transaction(read_only=True) as tx:
-            rows = tx.execute(
-                "SELECT server, max(finished_at) FROM palm_tasks WHERE namespace = ? AND state = 'failed' GROUP BY 1",
-                [self._table.namespace],
-            )
+        sql = "SELECT server, max(finished_at) FROM palm_tasks WHERE namespace = ? AND state = 'failed' GROUP BY 1"
+        [rows] = self._journal.read([(sql, [self._table.namespace])])
         return known | {server: max(at or 0, known.get(server, 0)) for server, at in rows}
 
 

@@ -11,6 +11,7 @@ from palm.errors import HandlerFailed, JournalError, PalmError, format_exception
 from palm.ports.journal import Row, Transaction, journal_timeout
 from palm.tasks import blocking
 from palm.tasks.names import IS_DJANGO
+from palm.tasks.queries import together
 from palm.tasks.records import (
     decode_error,
     parse_queue,
@@ -76,9 +77,10 @@ def backlogs(table: TaskTable) -> list[Backlog]:
     return [Backlog(server, dispatchers[server], **counts[server,]) for server in servers]
 
 
-def backlogs_by_name(table: TaskTable) -> list[tuple[str, Backlog]]:
-    """Count Django's tasks for each dotted name and server."""
-    _catch_up(table)
+def backlogs_by_name(table: TaskTable, *, has_caught_up: bool = False) -> list[tuple[str, Backlog]]:
+    """Count Django's tasks for each dotted name and server. Pass `has_caught_up` right after `backlogs`."""
+    if not has_caught_up:
+        _catch_up(table)
     with table.journal.transaction(read_only=True) as tx:
         dispatchers, counts = dispatcher_counts(table, tx), _count(table, tx, "server, name", IS_DJANGO)
     return sorted(
@@ -97,7 +99,8 @@ def _catch_up(table: TaskTable) -> None:
                     dispatcher_counts(table, raw),
                 )
                 servers = [server for server in table.servers(raw) if not dispatchers[server]]
-                late = [number for server in servers for number in tx.run(blocking.past_deadline(tx, server))]
+                late_by_server = tx.run(together(*(blocking.past_deadline(tx, server) for server in servers)))
+                late = [number for numbers in late_by_server for number in numbers]
                 unchecked = tx.run(blocking.unchecked(tx, first)) if servers else []
             if late:
                 with table.transaction() as tx:
@@ -123,23 +126,32 @@ def _count(table: TaskTable, tx: Transaction, columns: str, where: str) -> dict[
             counts[state] += count - past_due
         else:
             counts[state_named(state).public] += count
-    delayed = {server for (server, *_), counts in groups.items() if counts["delayed"]}
-    for server in sorted(delayed - dispatcher_counts(table, tx).keys()) if delayed else ():
-        for *group, count in tx.execute(
-            f"SELECT {columns}, COUNT(*) {startable_tasks(table.journal.dialect)} AND {where} GROUP BY {columns}",
-            [table.namespace, server, time.time(), time.time() - DISPATCHER_TIMEOUT_S],
-        ):
-            groups[tuple(group)].update(waiting=count, delayed=-count)
-    running = {server for (server, *_), counts in groups.items() if counts["running"]}
-    for server in sorted(running - dispatcher_counts(table, tx).keys()) if running else ():
-        for *group, count in tx.execute(  # the next dispatcher takes these over
-            f"SELECT {columns}, COUNT(*) FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'running' "
-            f"AND {where} AND dispatcher NOT IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?) "
-            f"GROUP BY {columns}",
-            [table.namespace, server, time.time() - HEARTBEAT_TIMEOUT_S],
-        ):
-            groups[tuple(group)].update(waiting=count, running=-count)
+    _count_unserved_as_waiting(table, tx, columns, where, groups)
     return groups
+
+
+def _count_unserved_as_waiting(
+    table: TaskTable, tx: Transaction, columns: str, where: str, groups: dict[Row, Counter[str]]
+) -> None:
+    """Count as waiting the tasks that a new dispatcher would unblock or take over, on the servers that have none."""
+    now = time.time()
+    abandoned = (
+        "FROM palm_tasks WHERE namespace = ? AND server = ? AND state = 'running' "
+        "AND dispatcher NOT IN (SELECT id FROM palm_dispatchers WHERE seen_at > ?)"
+    )
+    selections = {
+        "delayed": (startable_tasks(table.journal.dialect), [now, now - DISPATCHER_TIMEOUT_S]),
+        "running": (abandoned, [now - HEARTBEAT_TIMEOUT_S]),
+    }
+    for state, (tasks, times) in selections.items():
+        servers = {server for (server, *_), counts in groups.items() if counts[state]}
+        if not servers:
+            continue
+        unserved = sorted(servers - dispatcher_counts(table, tx).keys())
+        sql = f"SELECT {columns}, COUNT(*) {tasks} AND {where} GROUP BY {columns}"
+        for rows in tx.execute_batch([(sql, [table.namespace, server, *times]) for server in unserved]):
+            for *group, count in rows:
+                groups[tuple(group)].update({"waiting": count, state: -count})
 
 
 def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:

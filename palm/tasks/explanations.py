@@ -138,15 +138,16 @@ def holders(table: TaskTable, key: str | None = None) -> list[Holder]:
         "AND later.is_blocked = 1 AND later.finished_at IS NULL))"
     )
     of_key, keys = ("TRUE", []) if key is None else ("key = ?", [key])
-    instance, rows = "COALESCE(holder, key_holder)", []
-    with table.journal.transaction(read_only=True) as tx:
-        for where, values in (is_overdue, []), (is_in_demand, [len(SCHEDULE_KEY), SCHEDULE_KEY]):
-            rows += tx.execute(
-                f"SELECT id, server, queue, key, {instance}, started_at, attempts, state FROM palm_tasks "
-                f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND {instance} IN "
-                f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}",
-                [table.namespace, *values, *keys],
-            )
+    instance = "COALESCE(holder, key_holder)"
+    queries = []
+    for where, values in (is_overdue, []), (is_in_demand, [len(SCHEDULE_KEY), SCHEDULE_KEY]):
+        sql = (
+            f"SELECT id, server, queue, key, {instance}, started_at, attempts, state FROM palm_tasks "
+            f"WHERE namespace = ? AND {where} AND {of_key} AND started_at IS NOT NULL AND {instance} IN "
+            f"(SELECT id FROM palm_dispatchers WHERE exits_at IS NULL) ORDER BY started_at LIMIT {MAX_HOLDERS}"
+        )
+        queries.append((sql, [table.namespace, *values, *keys]))
+    overdue, in_demand = table.journal.read(queries)
     return [
         Holder(
             "" if is_deleted(id) else id,
@@ -158,5 +159,5 @@ def holders(table: TaskTable, key: str | None = None) -> list[Holder]:
             attempts,
             state != "running",
         )
-        for id, server, queue, held_key, holder, since, attempts, state in rows
+        for id, server, queue, held_key, holder, since, attempts, state in overdue + in_demand
     ]

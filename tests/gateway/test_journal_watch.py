@@ -10,9 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from palm import Client
-from palm.gateway import journal_watch
+from palm.gateway import journal_watch, network_time
 from palm.journal.urls import open_journal
 from palm.tasks.table import TaskTable
+from tests.support.round_trips import counting_round_trips
 
 SCRAPE_INTERVAL_S = 15
 
@@ -52,3 +53,31 @@ def test_only_repeated_slow_reads_delay_the_next(
         monkeypatch.setattr(journal_watch, "time", SimpleNamespace(monotonic=lambda: table.now_s))
         monkeypatch.setattr(journal_watch, "WAIT_S", 60)
         assert ("second" in asyncio.run(scrape_around_an_enqueue())) == is_fresh
+
+
+@pytest.mark.parametrize(("query_s", "is_fresh"), [(0, True), (0.1, False)])
+def test_only_the_databases_own_time_delays_the_next_read(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch, query_s: float, is_fresh: bool
+) -> None:
+    """The clock advances by 200 ms for each round trip, and the number of servers does not add any."""
+    with (
+        counting_round_trips(postgres_url) as trips,
+        closing(Client(journal=postgres_url)) as client,
+        closing(open_journal(trips.url)) as journal,
+        asyncio.Runner() as loop,
+    ):
+        table = SlowTable(journal, "palm")
+        table.durations_s = [query_s] * 4
+        for module in journal_watch, network_time:
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: table.now_s + 0.2 * trips.count))
+        monkeypatch.setattr(journal_watch, "WAIT_S", 60)
+        watch = journal_watch.JournalWatch(table)
+        for number in range(30):
+            client.enqueue(f"server{number}.send", delay=1000 * (number % 2))
+        loop.run(watch.view())
+        table.now_s += 1
+        assert 0 < trips.of(lambda: loop.run(watch.view())) <= 40
+
+        client.enqueue("new.send")
+        table.now_s += 1
+        assert len(loop.run(watch.view()).backlogs) == 30 + is_fresh
