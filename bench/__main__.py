@@ -42,6 +42,7 @@ SLOW = (
         "direct_slow",
         "direct_reads",
         "table_ordinary",
+        "bucket_tables",
     ),
     *("shared_server", "scale_out", "overload", "sick_worker"),
 )

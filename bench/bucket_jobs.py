@@ -21,7 +21,7 @@ from bench.processes import Fleet, ask
 
 DELAY_S = 0.03
 MAX_DOWNLOADS = 1.3
-FEW_FILES, FEW_ROWS = 4, 100
+FEW_FILES, FEW_ROWS = 4, 2
 ROOT = f"s3://{NAME}/"
 
 Systems = dict[str, Callable[[], float]]
