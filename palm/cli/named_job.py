@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
     from palm.wire.source_record import Record
 
-_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
+_CSV_OPTIONS = ("delimiter", "quoting", "nulls", "decimal", "date_format")
+_FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
 _OPTIONS = ("journal", *_FILE_OPTIONS, "incremental", *_SINK_OPTIONS, "query", "table", "database", "direct", "standby")
 
@@ -78,6 +79,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help="format of the input files (default: by suffix, and otherwise lines)",
     )
     group.add_argument("--chunk", type=int, metavar="N", help="send up to N records in each message, as a small file")
+    group.add_argument(
+        "--select",
+        action="extend",
+        type=lambda names: names.split(","),
+        metavar="COLUMN[,...]",
+        help="read only these columns of Parquet files",
+    )
     group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
     group.add_argument("--s", dest="skip_lines", type=int, help=argparse.SUPPRESS)  # an abbreviation
@@ -205,6 +213,8 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):
         raise BadRequest("--database applies only to --query and --table")
+    if args.select and not _reads_files(args):
+        raise BadRequest("--select needs Parquet files: add --in FILE")
     if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):
         raise BadRequest("--format, --chunk, --encoding, --skip-lines and the CSV options need files: add --in FILE")
     if args.incremental and not _reads_files(args):

@@ -53,7 +53,8 @@ the commit of its other rows, and the worker's next split. If the backoff outlas
 
 **Buckets.** A job downloads its input about once, and each worker keeps up to 96 MiB of it in memory. If a large CSV
 file has an ambiguous cell such as `1.250`, one worker reads it once more for all. Workers that share a row group of
-Parquet each download it up to their rows.
+Parquet each download it up to their rows. Up to 64 MiB of a Parquet file are fetched at once, and less for a slow
+function.
 
 **Progress.** `JobInfo.share_done` is the share of the input that is done, which the logger `palm.client.progress` also
 reports at the level `INFO`. `palm ps` and the metrics count the rows under the function's name.

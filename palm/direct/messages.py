@@ -198,6 +198,8 @@ def encode_options(options: ReadOptions) -> dict[str, Any]:
                 "function's type hint instead of types=, or omit direct=True"
             )
     values = {field.name: getattr(options, field.name) for field in fields(options)}
+    if not options.select:  # releases up to 0.8.0 reject an option that they do not know
+        del values["select"]
     return values | {"types": {column: names[cls] for column, cls in options.types.items()}}
 
 

@@ -8,9 +8,10 @@ import os
 from functools import cache
 from typing import Any, ClassVar, Mapping, Sequence
 
-from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
 from palm.connectors.files.source.chunks import ROW_FORMATS
+from palm.connectors.files.source.column_options import check_column_options
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
 from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
@@ -54,6 +55,7 @@ class Files(FileConnector):
         nulls: The texts that mean a missing value in CSV files, such as `["NA"]`. In a string column, a quoted cell is
             never missing. With `""` among them, a row that has only delimiters is read instead of being skipped.
         columns: The column names for CSV files that have no header.
+        select: The columns to read from Parquet files, such as `["id", "text"]`. Only for a source.
         types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
             unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
             of the route's first function. Columns without a hint are strings.
@@ -165,6 +167,12 @@ class Files(FileConnector):
     like the rows themselves, so a key that only other objects have is NULL. A source file is refused if its INT96
     timestamps have both nanoseconds and years outside 1677 to 2262.
 
+    **Selecting columns.** With `select`, rows and chunks have only those columns, in that order. It names whole
+    columns, including those of folders, and not the members of a struct. A file that lacks one stops the job, and so
+    does a file of another format. From a bucket, the other columns are downloaded only if the file has at most 4 MiB
+    or a suffix such as `.gz`. The selection cannot change once the job has read a row. In a direct job, workers of
+    releases up to 0.8.0 get no splits.
+
     **A folder of Parquet files.** A `Decimal` gets 38 digits, 18 of them after the point unless the source's column or
     the first results need another split. A field with the hint `dict` is JSON text. A column without a known type is
     text if its first values differ in type. If a new column appears, or an empty one gets its first value, PALM warns
@@ -216,6 +224,7 @@ class Files(FileConnector):
         quoting: bool | None = None,
         nulls: Sequence[str] = (),
         columns: Sequence[str] | None = None,
+        select: Sequence[str] | None = None,
         types: Mapping[str, Any] | None = None,
         decimal: str | None = None,
         date_format: str | None = None,
@@ -250,6 +259,7 @@ class Files(FileConnector):
             format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
             types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX, decimal=decimal,
             date_format=date_format, spreadsheet=spreadsheet, chunk=chunk, quoting=quoting, nulls=nulls,
+            select=None if select is None else Selection.of(select),
         )  # fmt: skip
         self._storage_options = dict(storage_options or {})
         self._types = JobTypes()
@@ -293,6 +303,7 @@ class Files(FileConnector):
         options = {
             "format": self._options.format,
             "chunk": self._options.chunk,
+            "select": list(self._options.select or ()),
             "incremental": self._palm_is_incremental,
             "partition_by": list(self._palm_write_options.partition_by),
             "replace": self._palm_write_options.replace,
@@ -407,6 +418,7 @@ class FilesInternals:
         except Exception as error:  # every filesystem has its own exceptions
             raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
         self._files._check_sinks(location, listing)
+        check_column_options(self.read_options, location.url, listing)
         return location, listing
 
 
@@ -424,5 +436,7 @@ def _open_source(files: Files) -> FileSource:
 def _check_role(files: Files, *, is_sink: bool) -> None:
     if is_sink and files._palm_is_incremental:
         raise BadRequest(f"incremental= applies only to a source, and not to the sink {files}")
+    if is_sink and files._options.select:
+        raise BadRequest(f"select= applies only to a source, and not to the sink {files}")
     if not is_sink and files._palm_write_options != WriteOptions():
         raise BadRequest(f"replace= and partition_by= apply only to a sink, and not to the source {files}")

@@ -13,6 +13,18 @@ from palm.errors import BadRequest
 Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
 
+class Selection(tuple[str, ...]):
+    """The value of `select`. Releases up to 0.8.0 would drop it from a pickle, but fail to load this class."""
+
+    @classmethod
+    def of(cls, select: object) -> Selection:
+        """Raises BadRequest if the argument is invalid."""
+        names = select if isinstance(select, list | tuple) else ()
+        if not names or not all(isinstance(name, str) for name in names) or len(set(names)) < len(names):
+            raise BadRequest(f"select is {select!r:.80}: use a list of different column names, such as ['id', 'text']")
+        return cls(map(str.__str__, names))  # the members of an enum become plain text
+
+
 @accept_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOptions:
@@ -32,10 +44,13 @@ class ReadOptions:
     date_format: str | None = field(default=None, repr=False)
     spreadsheet: bool = field(default=False, repr=False)
     chunk: int | None = field(default=None, repr=False)
+    select: Sequence[str] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.format not in (None, *get_args(Format)):
             raise BadRequest(f"format is {self.format!r}: use one of {', '.join(get_args(Format))}")
+        if self.select and self.format not in (None, "parquet"):
+            raise BadRequest(f"select= applies only to Parquet files, and not to format={self.format!r}")
         if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
             raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
         if not isinstance(self.quoting, bool | None):

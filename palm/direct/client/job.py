@@ -64,10 +64,11 @@ class DirectJob:
         _raise_failed_key_later(context)
 
     def run(self, run: DirectRun, context: SenderContext) -> bool:
-        workers = Workers(context.client.core, context.threads, self._route[0].server)
+        source = FilesInternals(self._source)
+        must_select = bool(source.read_options.select)
+        workers = Workers(context.client.core, context.threads, self._route[0].server, must_select=must_select)
         workers.check_any_allowed()
         self._source.open(run.job)
-        source = FilesInternals(self._source)
         writes_tables = writes_tables_as_rows(context.traits.types, self._sinks)
         plan = Plan(context, source, len(workers), writes_tables=writes_tables)
         self._share_hidden_directories()

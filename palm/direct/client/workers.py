@@ -16,7 +16,8 @@ AVOID_S = 30.0
 class Workers:
     """The instances of a server that were started with `--allow-files`, and are not draining.
 
-    The attributes change only under `JobThreads.changed`.
+    With `must_select`, those that lack the option `select` get no splits. The attributes change only
+    under `JobThreads.changed`.
 
     Attributes:
         avoided: The workers that get no splits for now. The client's load balancer reads this very set.
@@ -25,11 +26,12 @@ class Workers:
         must_be_current: Whether the job has an option that such an instance would get wrong.
     """
 
-    def __init__(self, core: ClientCore, threads: JobThreads, server: str) -> None:
+    def __init__(self, core: ClientCore, threads: JobThreads, server: str, *, must_select: bool) -> None:
         self.avoided: set[Peer] = set()
         self.are_all_current = False
         self.has_instances = False
-        self.must_be_current = False
+        self.must_be_current = must_select
+        self._must_select = must_select
         self._core = core
         self._threads = threads
         self._server = server
@@ -53,9 +55,10 @@ class Workers:
         links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
         links = [link for link in links if link.instance.server == self._server]
         allowed = [link for link in links if link.instance.allows_files]
-        outdated = {link.instance.peer for link in allowed if not link.instance.has_current_splits}
+        outdated = {link.instance.peer for link in allowed if not self._is_current(link.instance)}
+        are_all_current = all(link.instance.has_current_splits for link in allowed)
         if self.must_be_current:
-            allowed = [link for link in allowed if link.instance.has_current_splits]
+            allowed = [link for link in allowed if link.instance.peer not in outdated]
         now = time.monotonic()
         # Like any job, this one waits for a server that has no instances.
         if not links or allowed:
@@ -63,7 +66,7 @@ class Workers:
         instances = [link.instance for link in allowed if link.instance.runs_splits and not link.draining]
         with self._threads.changed:
             self._instances = {instance.peer: instance for instance in instances}
-            self.are_all_current = not outdated
+            self.are_all_current = are_all_current
             self.has_instances = bool(links)
             for peer, failed_at in list(self._failed_at.items()):
                 if now - failed_at >= AVOID_S:
@@ -99,7 +102,15 @@ class Workers:
         if time.monotonic() - self._allowed_at >= AVOID_S:
             raise self._missing_permission()
 
+    def _is_current(self, instance: Instance) -> bool:
+        return instance.selects_columns if self._must_select else instance.has_current_splits
+
     def _missing_permission(self) -> BadRequest:
+        if self._outdated and self._must_select:
+            return BadRequest(
+                f"the instances of {self._server!r} that may read and write files have a release up to 0.8.0, which "
+                "lacks select=: upgrade them, or omit direct=True"
+            )
         if self._outdated:
             return BadRequest(
                 f"the instances of {self._server!r} that may read and write files have release 0.7.0, which lacks this "

@@ -14,7 +14,7 @@ from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.formats.text import byte_offset_of
 from palm.connectors.files.source import chunks
 from palm.connectors.files.source.file_source import BATCH_BYTES
-from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.text.printable import encodable
 from palm.direct import chunk_marks
@@ -144,6 +144,8 @@ class RangeReader:
         self.has_new_chunks = self._choose_chunks()
         if (mark := chunk_marks.unwrapped(file_range.start.mark)) is not None:
             self.reader.seek(mark)
+        if isinstance(self.reader, ParquetRows) and file_range.stop_line is not None:
+            self.reader.expected_stop_row = file_range.stop_line - 1
 
     def blocks(
         self, *, as_columns: bool = False, block_size: BlockSize | None = None, max_bytes: int = BATCH_BYTES
@@ -273,6 +275,7 @@ class RangeReader:
             table = self._read_parquet_chunk(reader, chunk_rows)
             if table is None:
                 return _Chunk(Block([], []))
+            table = in_selected_order(table, constants, self.options.select)
             if not sends_tables:
                 return _Chunk(Block([line], [chunks.parquet_file_of(table, constants)]), len(table) - 1)
             chunk = chunks.chunk_of_parquet(table, name, line, constants, self._types)
@@ -306,7 +309,7 @@ class RangeReader:
             lines += [0] * len(block.lines) if self.format == "whole" else block.lines
             records += block.records
         if self._constants:
-            records = add_columns(records, self._constants)
+            records = add_columns(records, self._constants, self.options.select)
         return Block(lines, records)
 
     def _checked(self, records: Sequence[bytes | Unreadable]) -> Sequence[bytes | Unreadable]:

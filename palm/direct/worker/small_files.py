@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Hashable, Sequence
 
+from palm.connectors.files.storage.block_cache import BLOCK_BYTES
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location
-from palm.connectors.files.storage.read_ahead import Download, ReadAhead
+from palm.connectors.files.storage.read_ahead import Download, ReadAhead, small_file_bytes
 from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
-from palm.direct.worker.storage import BLOCK_BYTES
 from palm.direct.worker.worker import Worker
 
 
@@ -21,7 +21,8 @@ class SmallFiles:
         self._request = request
         self._location = location
         self._ranges = {file_range.file: file_range for file_range in request.split.ranges}
-        self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch)
+        max_bytes = small_file_bytes(selects_columns="select" in request.options)
+        self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch, max_bytes)
         self._taken: list[FileInfo] = []
 
     def take(self, index: int, max_files: int | None) -> Download[FileInfo] | None:

@@ -6,16 +6,13 @@ fsspec reads up to 50 MiB ahead in each file that it opens, and a job opens a fi
 from __future__ import annotations
 
 import io
-import threading
 import time
-from collections import OrderedDict
 from contextlib import contextmanager, suppress
-from typing import Any, Callable, Hashable, Iterable, Iterator
+from typing import Any, Callable, Hashable, Iterator
 
-from palm.connectors.files.storage.locations import FileInfo, Location, error_text, is_chained
-
-BLOCK_BYTES = 1 << 16
-"""The least that one request downloads. It is the size of the sample that shows a file's encoding."""
+from palm.connectors.files.storage.block_cache import BLOCK_BYTES, BlockCache
+from palm.connectors.files.storage.downloads import open_version
+from palm.connectors.files.storage.locations import CachedFile, FileInfo, Location, error_text, is_chained
 
 MAX_READ_AHEAD_BLOCKS = 256
 
@@ -28,39 +25,6 @@ CACHE_BYTES = 96 << 20
 
 class StorageError(OSError):
     """A filesystem has failed, as opposed to the content of a file. Its own exceptions have no common base class."""
-
-
-class BlockCache:
-    """The blocks that a worker has used last. It is thread-safe."""
-
-    def __init__(self) -> None:
-        self._blocks: OrderedDict[Hashable, bytes] = OrderedDict()
-        self._lock = threading.Lock()
-
-    def __len__(self) -> int:
-        return len(self._blocks)
-
-    def get(self, key: Hashable) -> bytes | None:
-        with self._lock:
-            block = self._blocks.get(key)
-            if block is not None:
-                self._blocks.move_to_end(key)
-            return block
-
-    def put(self, key: Hashable, block: bytes) -> None:
-        with self._lock:
-            self._blocks[key] = block
-            if len(self._blocks) > CACHE_BYTES // BLOCK_BYTES:
-                self._blocks.popitem(last=False)
-
-    def discard(self, keys: Iterable[Hashable]) -> None:
-        with self._lock:
-            for key in keys:
-                self._blocks.pop(key, None)
-
-    def clear(self) -> None:
-        with self._lock:
-            self._blocks.clear()
 
 
 class InputLocation(Location):
@@ -82,6 +46,9 @@ class InputLocation(Location):
         self._stop = stop
         self._object = None
 
+    def shared_file(self) -> CachedFile:
+        return CachedFile(self._file, self._cache, self._key)
+
     def _open(self, name: str, mode: str) -> Any:
         if self.is_local:
             return super()._open(name, mode)
@@ -93,17 +60,9 @@ class InputLocation(Location):
     def _download(self, start: int, stop: int) -> bytes:
         with _as_storage_error():
             if self._object is None:
-                self._object = self._open_object()
+                self._object = open_version(self, self._file)
             self._object.seek(start)
             return bytes(self._object.read(stop - start))
-
-    def _open_object(self) -> Any:
-        """Unlike `cat_file`, an open file fails if its object is replaced, so no row is made of two versions."""
-        opened = self.fs.open(self.root + self._file.name, "rb", cache_type="none")
-        etag = opened.details.get("ETag") or opened.details.get("etag") or ""
-        if etag.strip('"') != self._file.etag.strip('"'):
-            raise StorageError("it has changed while it was being read")
-        return opened
 
 
 def drop_connections(url: str) -> bool:

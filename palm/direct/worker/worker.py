@@ -10,9 +10,10 @@ from typing import Callable
 import msgspec
 
 from palm.connectors.files.formats.csv_rows import FileDecisions
+from palm.connectors.files.storage.block_cache import BlockCache
 from palm.direct.worker.allowed import AllowedFiles
 from palm.direct.worker.flat_rows import FlatFunction, flat_function
-from palm.direct.worker.storage import BlockCache
+from palm.direct.worker.storage import CACHE_BYTES
 from palm.payloads.column_types import FunctionColumns
 from palm.ports.host import Signal
 from palm.runtime.server_instance import ServerInstance
@@ -39,7 +40,7 @@ class Worker:
         self.create_signal = create_signal
         self.allowed = AllowedFiles(instance.settings.allow_files)
         self.numbers = count()
-        self.cache = BlockCache()
+        self.cache = BlockCache(CACHE_BYTES)
         self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
         self._tracing = tracing
 

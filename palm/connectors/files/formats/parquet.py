@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 import re
 from decimal import Decimal
-from functools import partial
-from itertools import accumulate
-from typing import Any, BinaryIO, Callable, Iterator, Mapping
+from typing import Any, BinaryIO, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.csv_writer import Rows
+from palm.connectors.files.formats.folder_cells import cells_in
+from palm.connectors.files.storage.column_file import ColumnFile
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import decode_result, typed_value
@@ -47,20 +47,32 @@ class ParquetRows:
     Attributes:
         types: The types of the file's columns.
         row_count: The number of the file's rows.
+        expected_stop_row: The row before which reading will probably stop. Later rows are not downloaded ahead.
     """
 
-    def __init__(self, name: str, file: BinaryIO, job_types: JobTypes, chunk: int | None) -> None:
+    def __init__(
+        self,
+        name: str,
+        file: BinaryIO | ColumnFile,
+        job_types: JobTypes,
+        chunk: int | None,
+        select: Sequence[str] | None = None,
+    ) -> None:
+        import_pyarrow()
+        from palm.connectors.files.formats.parquet_file import ParquetFile  # imports pyarrow
+
         self._name = name
-        self._file = _open_exactly(file)
-        self.row_count: int = self._file.metadata.num_rows
-        self._column_count = len(self._file.schema_arrow)
+        self._file = ParquetFile(file, select, cells_in(name))
+        self.row_count = self._file.row_count
+        self.expected_stop_row = self.row_count
+        self._column_count = len(self._file.schema)
         self._job_types = job_types
         self._chunk = chunk or 0
         self._next_row = 0
         self._recent: list[Any] = []
         """The batches that the next chunk may need. `_recent_end` is the number of the row after them."""
         self._recent_end = 0
-        self._columns = _Columns(self._file.schema_arrow, job_types.payload)
+        self._columns = _Columns(self._file.schema, job_types.payload)
         self.types = self._columns.types
         self._records: Iterator[bytes | Unreadable] | None = None
         self._chunks: Any = None
@@ -85,7 +97,7 @@ class ParquetRows:
         if self._chunks is None:
             # Functions that take bytes may rely on chunks being as small as when they were measured as JSON.
             as_json = not self._job_types.takes_tables()
-            batches = _batches(self._file, self._next_row, self._batch_rows(chunk_rows, size_bytes))
+            batches = self._batches(self._batch_rows(chunk_rows, size_bytes))
             self._chunks = ParquetChunks(batches, as_json=as_json)
         count = chunk_rows - self._next_row % chunk_rows
         if stop_row is not None:
@@ -97,18 +109,19 @@ class ParquetRows:
     def gives_wide_tables(self) -> bool:
         return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
 
+    def _batches(self, batch_rows: int) -> Iterator[Any]:
+        return self._file.batches(range(self._next_row, self.expected_stop_row), batch_rows)
+
     def _batch_rows(self, chunk_rows: int, size_bytes: int) -> int:
-        groups = map(self._file.metadata.row_group, range(self._file.num_row_groups))
-        row_bytes = max((group.total_byte_size // max(1, group.num_rows) for group in groups), default=0)
         max_rows = _MAX_WIDE_BATCH_ROWS if self.gives_wide_tables() else _MAX_CHUNK_BATCH_ROWS
         wanted = min(max(chunk_rows, _BATCH_ROWS), max_rows)
-        return min(wanted, size_bytes // (row_bytes + 1) + 1)
+        return min(wanted, size_bytes // (self._file.max_row_bytes() + 1) + 1)
 
     def _encode(self, row: dict[str, Any]) -> bytes | Unreadable:
         return self._job_types.encode_row(self._columns.with_objects(row))
 
     def _encode_rows(self) -> Iterator[bytes | Unreadable]:
-        for batch in _batches(self._file, self._next_row, _BATCH_ROWS):
+        for batch in self._batches(_BATCH_ROWS):
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
             self._recent.append(batch)
@@ -137,64 +150,13 @@ class ParquetRows:
 
     def row_group_starts(self) -> list[int]:
         """Return the number of rows before each row group."""
-        metadata = self._file.metadata
-        sizes = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
-        return list(accumulate(sizes[:-1], initial=0))
+        return [rows.start for rows in self._file.row_groups]
 
     def tell(self) -> Any:
         return self._next_row
 
     def seek(self, offset: Any) -> None:
         self._next_row = offset
-
-
-def _batches(file: Any, first_row: int, batch_rows: int) -> Iterator[Any]:
-    """Yield the rows from `first_row` on.
-
-    As a method, this would form a cycle with its reader, which would keep pyarrow's buffers until a garbage collection.
-    """
-    start = 0
-    for group in range(file.num_row_groups):
-        rows = file.metadata.row_group(group).num_rows
-        if start + rows <= first_row:
-            start += rows
-            continue
-        for batch in file.iter_batches(batch_rows, row_groups=[group], use_threads=False):
-            yield batch.slice(min(max(first_row - start, 0), len(batch)))
-            start += len(batch)
-
-
-def _open_exactly(file: BinaryIO) -> Any:
-    """Open a Parquet file with a unit that holds all its INT96 timestamps, which Spark and Hive write.
-
-    Nanoseconds overflow outside the years 1677 to 2262, and microseconds may drop digits. pyarrow reports neither.
-    """
-    open_as = partial(import_pyarrow().parquet.ParquetFile, file, pre_buffer=False, buffer_size=1 << 20)
-    in_ns = open_as()
-    if not (paths := [column.path for column in in_ns.schema if column.physical_type == "INT96"]):
-        return in_ns
-    in_us = open_as(coerce_int96_timestamp_unit="us")
-    overflows = has_nanoseconds = False
-    for batches in zip(
-        *(reader.iter_batches(columns=paths, use_threads=False) for reader in (in_ns, in_us)), strict=True
-    ):
-        for ns, us in zip(*(_timestamps_in(batch.columns) for batch in batches), strict=True):
-            overflows |= ns // 1000 != us
-            has_nanoseconds |= (ns - us * 1000) % 2**64 != 0
-    if overflows and has_nanoseconds:
-        raise BadRequest(
-            "its INT96 timestamps have both nanoseconds and years outside 1677 to 2262: write them as TIMESTAMP_MICROS"
-        )
-    return in_us if overflows else in_ns
-
-
-def _timestamps_in(arrays: list[Any]) -> Iterator[int]:
-    """Yield the timestamps in Arrow arrays, at any depth, as integers."""
-    for array in arrays:
-        if str(array.type).startswith("timestamp"):
-            yield from array.drop_null().cast("int64").to_pylist()
-        elif array.type.num_fields:
-            yield from _timestamps_in(array.flatten() if str(array.type).startswith("struct") else [array.values])
 
 
 class _Columns:

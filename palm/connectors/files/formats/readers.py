@@ -19,7 +19,9 @@ from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions
 from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.text import BLANK, SAMPLE_BYTES, TextFile
 from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.storage.column_file import open_columns
 from palm.connectors.files.storage.locations import Location
+from palm.connectors.files.storage.read_ahead import small_file_bytes
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
@@ -77,13 +79,13 @@ def open_reader(
     Raises BadRequest if the file as a whole is not in the expected format.
     """
     format = options.format or _detect_format(location, name) or options.unknown_suffix
+    if format == "parquet":
+        return _open_parquet(location, name, options, types, stack), format
+    if options.select:
+        raise BadRequest(f"select= applies only to Parquet files, and its format is {format!r}")
     file = stack.enter_context(location.open_for_reading(name, decompress=options.format != "whole"))
     if format == "whole":
         return _WholeFile(name, file), format
-    if format == "parquet":
-        parquet = ParquetRows(name, file, types, options.chunk)
-        types.add_source(None if options.chunk else parquet.types)
-        return parquet, format
     file, head = _with_sample(location, name, file)
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
@@ -111,6 +113,14 @@ def _with_sample(location: Location, name: str, file: Any) -> tuple[BinaryIO, by
         return buffered, buffered.peek()
     with location.open_for_reading(name) as second_handle:
         return file, second_handle.read(SAMPLE_BYTES)
+
+
+def _open_parquet(location: Location, name: str, options: ReadOptions, types: JobTypes, stack: ExitStack) -> Reader:
+    columns = open_columns(location, name, small_file_bytes(selects_columns=bool(options.select)))
+    file = stack.enter_context(columns) if columns else stack.enter_context(location.open_for_reading(name))
+    parquet = ParquetRows(name, file, types, options.chunk, options.select)
+    types.add_source(None if options.chunk else parquet.types)
+    return parquet
 
 
 def read_records(reader: Reader, count: int, size_bytes: int) -> Iterator[tuple[Block, int]]:

@@ -17,10 +17,10 @@ from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.readers import Reader, open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
-from palm.connectors.files.source.partitions import Partitions, add_columns
+from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
-from palm.connectors.files.storage.read_ahead import ReadAhead
+from palm.connectors.files.storage.read_ahead import ReadAhead, small_file_bytes
 from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
@@ -168,6 +168,7 @@ class FileSource:
             first_row = self._current.records + 1
             if (table := self._read_parquet_chunk(reader, chunk_rows)) is None:
                 return RecordBatch([], self._position())
+            table = in_selected_order(table, constants, self._options.select)
             origins = {0: Record(file=encodable(file), line=first_row)}
             if not as_table:
                 return RecordBatch([chunks.parquet_file_of(table, constants)], self._position(), records=origins)
@@ -219,7 +220,7 @@ class FileSource:
                 checksum = crc32(value.raw if isinstance(value, Unreadable) else value, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
-        return (add_columns(records, self._constants) if self._constants else records), size
+        return (add_columns(records, self._constants, self._options.select) if self._constants else records), size
 
     def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
         """Yield the entries of `RecordBatch.records` for the records that were read last."""
@@ -263,7 +264,8 @@ class FileSource:
         location, file = self._location, self._files[index]
         location.downloaded = {}
         if self._read_ahead is None:
-            self._read_ahead = ReadAhead(location, self._files, self._download)
+            max_bytes = small_file_bytes(selects_columns=bool(self._options.select))
+            self._read_ahead = ReadAhead(location, self._files, self._download, max_bytes)
         taken = self._read_ahead.take(index)
         if taken is not None and (taken.is_fresh or is_current(location, file)):
             location.downloaded = {file.name: taken.value}

@@ -5,18 +5,16 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from typing import Any, Callable, Iterable, Mapping, Sequence
-from urllib.parse import unquote
 
 import msgspec
 
 from palm.connectors.files.formats.csv_cells import OMITTED, CellParser
+from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field, type_of_hint
 
-_FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
 _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")
-_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
 class Partitions:
@@ -30,7 +28,7 @@ class Partitions:
 
     def __init__(self, names: Sequence[str], text_columns: Iterable[str] = ()) -> None:
         """`text_columns` are those that other files have shown to be text."""
-        cells = {cell for name in names for cell in _cells_in(name).items()}
+        cells = {cell for name in names for cell in cells_in(name).items()}
         self.columns = {column for column, cell in cells if cell is not None}
         self.text_columns = {column for column, cell in cells if cell is not None and not _INTEGER.fullmatch(cell)}
         self.text_columns.update(text_columns)
@@ -42,7 +40,9 @@ class Partitions:
         if format in ("lines", "whole"):
             return {}
         columns: dict[str, Any] = {}
-        for column, cell in _cells_in(name).items():
+        for column, cell in cells_in(name).items():
+            if options.select and column not in options.select:
+                continue
             # An incremental job keeps a column's type even if a later folder does not fit. "007" must not become 7.
             is_text = format == "csv" or column in self.text_columns or not _INTEGER.fullmatch(cell or "0")
             field = Field("string" if is_text else "int64", True)
@@ -56,16 +56,27 @@ class Partitions:
         return {column: value for column, value in columns.items() if value is not OMITTED}
 
 
-def add_columns(records: list[bytes | Unreadable], columns: dict[str, Any]) -> list[bytes | Unreadable]:
-    """Add columns to each record that is a JSON object and does not have them."""
+def add_columns(
+    records: list[bytes | Unreadable], columns: dict[str, Any], select: Sequence[str] | None
+) -> list[bytes | Unreadable]:
+    """Add columns to each record that is a JSON object and does not have them. `select` gives their order."""
     decode, extended = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode, []
     for record in records:
         if isinstance(record, bytes) and record.lstrip().startswith(b"{"):
             row = decode(record)
-            record = msgspec.json.encode(row | columns | row)
+            row = row | columns | row
+            if select:
+                row = {name: row[name] for name in select if name in row}
+            record = msgspec.json.encode(row)
         extended.append(record)
     return extended
 
 
-def _cells_in(name: str) -> dict[str, str | None]:
-    return {unquote(column): None if cell == _NULL else unquote(cell) for column, cell in _FOLDER.findall(name)}
+def in_selected_order(table: Any, constants: Mapping[str, Any], select: Sequence[str] | None) -> Any:
+    """Add the partition columns to a table at their places in `select`, if the job has that option."""
+    from palm.connectors.files.source.table_chunks import with_constants  # imports pyarrow
+
+    if not select or not constants:
+        return table
+    table = with_constants(table, constants)
+    return table.select(sorted(table.column_names, key=select.index))

@@ -30,6 +30,14 @@ def download(location: Location, file: FileInfo, start: int, stop: int) -> bytes
     return bytes(content)
 
 
+def open_version(location: Location, file: FileInfo) -> Any:
+    """Open a file without read-ahead. It fails if its object is replaced, so no row is made of two versions."""
+    opened = location.fs.open(location.root + file.name, "rb", cache_type="none")
+    if not _has_etag(file, opened.details.get("ETag") or opened.details.get("etag") or ""):
+        raise OSError(_CHANGED)
+    return opened
+
+
 def is_current(location: Location, file: FileInfo) -> bool:
     """Ask the store whether a file still has the ETag of `file`."""
     current = location.file_info(file.name)

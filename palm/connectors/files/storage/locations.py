@@ -17,8 +17,9 @@ import uuid
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, BinaryIO, Callable, Iterator, Mapping, NamedTuple
+from typing import Any, BinaryIO, Callable, Hashable, Iterator, Mapping, NamedTuple
 
+from palm.connectors.files.storage.block_cache import BlockCache
 from palm.connectors.files.storage.concurrency import MAX_REQUESTS, for_each
 from palm.connectors.files.storage.member_reader import MemberReader
 from palm.connectors.files.storage.upload_buffer import UploadBuffer
@@ -68,6 +69,14 @@ class _Folder(NamedTuple):
 
     directory: str
     segments: list[str]
+
+
+class CachedFile(NamedTuple):
+    """One version of a remote file, and the cache for its blocks, in which `key` identifies that version."""
+
+    info: FileInfo
+    cache: BlockCache
+    key: Hashable
 
 
 def absolute_url(path: str) -> str:
@@ -302,6 +311,10 @@ class Location:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
         path = self.root + self.pattern
         return os.path.exists(path) and not os.path.isfile(path) if self.is_local else self._is_directory(path)
+
+    def shared_file(self) -> CachedFile | None:
+        """Return the file that is about to be opened, if several readers share it, as the turns of a split do."""
+        return None
 
     def inner_name(self, name: str) -> str:
         """Return the name that a file has once it is decompressed, so that its suffix can select the format."""

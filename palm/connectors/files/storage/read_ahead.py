@@ -19,6 +19,9 @@ Value = TypeVar("Value")
 SMALL_FILE_BYTES = 8 << 20
 """The largest file that is downloaded whole."""
 
+SMALL_SELECTED_FILE_BYTES = 4 << 20
+"""The same if only some columns are read. Finding those takes two more round trips, which overlap with nothing."""
+
 MAX_AHEAD_BYTES = 32 << 20
 
 MIN_WAIT_RATIO = 0.05
@@ -105,6 +108,10 @@ class ReadAhead(Generic[Value]):
             return Download(self._fetch(file), began_at, time.monotonic())
         except Exception:  # every filesystem has its own exceptions, and the reader will meet this one again
             return None
+
+
+def small_file_bytes(*, selects_columns: bool) -> int:
+    return SMALL_SELECTED_FILE_BYTES if selects_columns else SMALL_FILE_BYTES
 
 
 def _averaged(average: float, sample: float) -> float:

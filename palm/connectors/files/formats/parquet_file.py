@@ -1,0 +1,164 @@
+"""Reads the selected columns of a Parquet file as record batches, and tells a file in a bucket which bytes they need.
+
+Import this module only after `import_pyarrow` has succeeded.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import Counter
+from difflib import get_close_matches
+from functools import cached_property, partial
+from itertools import accumulate, pairwise
+from typing import Any, BinaryIO, Collection, Iterable, Iterator, Sequence
+
+import pyarrow.parquet
+
+from palm.connectors.files.storage.column_file import ColumnFile
+from palm.connectors.files.storage.column_plan import STRIPE_BYTES, ColumnChunk
+from palm.errors import BadRequest
+
+_TAIL_BYTES = 1 << 16
+"""The end of a file that pyarrow reads first. Reading the same bytes again takes no request."""
+_SIGNATURE_BYTES = 28
+"""The nonce and tag that follow the footer of a file with encrypted columns."""
+
+_open = partial(pyarrow.parquet.ParquetFile, pre_buffer=False, buffer_size=STRIPE_BYTES)
+
+
+class ParquetFile:
+    """An open file. Raises BadRequest if `select` names a column that neither it nor `folder_columns` has.
+
+    Attributes:
+        schema: The Arrow schema of the batches.
+        row_groups: The rows of each row group.
+    """
+
+    def __init__(
+        self, file: BinaryIO | ColumnFile, select: Sequence[str] | None, folder_columns: Collection[str]
+    ) -> None:
+        self._file = file
+        self._parquet = _open(file)
+        self._metadata = self._parquet.metadata
+        self.row_count: int = self._metadata.num_rows
+        sizes = [self._metadata.row_group(group).num_rows for group in range(self._metadata.num_row_groups)]
+        self.row_groups = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
+
+        self._names: list[str] | None = None
+        self._leaves: Sequence[int] = range(self._metadata.num_columns)
+        """The indexes of Parquet's own columns. A struct has one for each member."""
+        if select:
+            self._names = _stored_columns(select, self._parquet.schema_arrow.names, folder_columns)
+            paths = self._parquet.reader.column_paths
+            self._leaves = [leaf for leaf in self._leaves if paths[leaf][0] in self._names]
+        self._choose_int96_unit()
+        self.schema = self._parquet.schema_arrow
+        if self._names is not None:
+            self.schema = pyarrow.schema(map(self.schema.field, self._names))
+
+    def batches(self, wanted: range, batch_rows: int) -> Iterator[Any]:
+        """Yield the rows from the first of `wanted` to the end of the file. Those after `wanted` may be slow to get."""
+        self._announce(self._leaves, wanted)
+        for group, rows in enumerate(self.row_groups):
+            if rows.stop <= wanted.start:
+                continue
+            start = rows.start
+            for batch in self._parquet.iter_batches(batch_rows, [group], self._names, use_threads=False):
+                if self._names is not None:  # pyarrow also takes "a.b" for the member b of a struct a
+                    batch = batch.select(self._names)
+                yield batch.slice(min(max(wanted.start - start, 0), len(batch)))
+                start += len(batch)
+                self._report_progress(max(start, wanted.start))
+
+    def max_row_bytes(self) -> int:
+        """Return the mean size of a row before compression, in the row group where it is highest."""
+        sizes = [self._size_of(group) // max(1, len(rows)) for group, rows in enumerate(self.row_groups)]
+        return max(sizes, default=0)
+
+    def _size_of(self, group: int) -> int:
+        metadata = self._metadata.row_group(group)
+        if self._names is None or self._has_encrypted_columns:
+            return int(metadata.total_byte_size)
+        return sum(metadata.column(leaf).total_uncompressed_size for leaf in self._leaves)
+
+    @cached_property
+    def _has_encrypted_columns(self) -> bool:
+        """pyarrow aborts the process if it is asked for the metadata of such a column."""
+        self._file.seek(max(0, self._file.seek(0, io.SEEK_END) - _TAIL_BYTES))
+        footer_bytes = int.from_bytes(self._file.read()[-8:-4], "little")
+        return bool(footer_bytes == self._metadata.serialized_size + _SIGNATURE_BYTES)
+
+    def _announce(self, leaves: Sequence[int], wanted: range) -> None:
+        if not isinstance(self._file, ColumnFile) or self._has_encrypted_columns:
+            return
+        chunks = []
+        for group, rows in enumerate(self.row_groups):
+            if rows and rows.stop > wanted.start and rows.start < wanted.stop:
+                metadata = self._metadata.row_group(group)
+                chunks += [_chunk_of(metadata.column(leaf), rows) for leaf in leaves]
+        self._file.expect(chunks, wanted)
+
+    def _report_progress(self, next_row: int) -> None:
+        if isinstance(self._file, ColumnFile):
+            self._file.next_row = next_row
+
+    def _choose_int96_unit(self) -> None:
+        """Use a unit that holds all the INT96 timestamps, which Spark and Hive write.
+
+        Nanoseconds overflow outside the years 1677 to 2262, and microseconds may drop digits. pyarrow reports neither.
+        """
+        schema = self._parquet.schema
+        leaves = [leaf for leaf in self._leaves if schema.column(leaf).physical_type == "INT96"]
+        if not leaves:
+            return
+        paths = [schema.column(leaf).path for leaf in leaves]
+        in_us = _open(self._file, coerce_int96_timestamp_unit="us")
+        self._announce(leaves, range(self.row_count))
+        self._report_progress(self.row_count)  # this pass never stops early
+        ns_values, us_values = _timestamps_of(self._parquet, paths), _timestamps_of(in_us, paths)
+        overflows = has_nanoseconds = False
+        for ns, us in zip(ns_values, us_values, strict=True):
+            overflows |= ns // 1000 != us
+            has_nanoseconds |= (ns - us * 1000) % 2**64 != 0
+        if overflows and has_nanoseconds:
+            raise BadRequest(
+                "its INT96 timestamps have both nanoseconds and years outside 1677 to 2262: write them as "
+                "TIMESTAMP_MICROS"
+            )
+        if overflows:
+            self._parquet = in_us
+
+
+def _stored_columns(select: Sequence[str], in_file: Sequence[str], in_folders: Collection[str]) -> list[str]:
+    """Return the selected columns that the file itself has. Raises BadRequest if one is missing or ambiguous."""
+    counts = Counter(in_file)
+    missing = [name for name in select if name not in counts and name not in in_folders]
+    if missing:
+        similar = get_close_matches(missing[0], [*in_file, *in_folders], n=1)
+        advice = f": did you mean {similar[0]!r}?" if similar else ""
+        raise BadRequest(f"it has no column {' or '.join(map(repr, missing))}, which select= names{advice}")
+    for name in select:
+        if counts[name] > 1:
+            raise BadRequest(f"it has {counts[name]} columns {name!r}, and select= cannot tell them apart")
+    return [name for name in select if name in counts]
+
+
+def _chunk_of(column: Any, rows: range) -> ColumnChunk:
+    start = column.data_page_offset
+    if column.has_dictionary_page and 0 < column.dictionary_page_offset < start:
+        start = column.dictionary_page_offset
+    return ColumnChunk(start, start + column.total_compressed_size, rows)
+
+
+def _timestamps_of(parquet: Any, paths: list[str]) -> Iterator[int]:
+    batches = parquet.iter_batches(columns=paths, use_threads=False)
+    return _timestamps_in(column for batch in batches for column in batch.columns)
+
+
+def _timestamps_in(arrays: Iterable[Any]) -> Iterator[int]:
+    """Yield the timestamps in Arrow arrays, at any depth, as integers."""
+    for array in arrays:
+        if str(array.type).startswith("timestamp"):
+            yield from array.drop_null().cast("int64").to_pylist()
+        elif array.type.num_fields:
+            yield from _timestamps_in(array.flatten() if str(array.type).startswith("struct") else [array.values])
