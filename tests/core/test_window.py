@@ -150,3 +150,13 @@ def test_window_doubles_when_fast_and_resets_when_slow() -> None:
             now += later
             window.resize(through, now)
         assert window.size == size
+
+
+def test_window_on_a_long_link_grows_after_one_round_trip_and_survives_two() -> None:
+    window, now, consumed = Window(Unset(4), 1 << 20), 0, 0
+    window.round_trip_ns = trip = 200_000_000
+    for took, size in (trip, 8), (trip + FAST_WINDOW_NS, 8), (2 * trip, 8), (2 * trip + 4 * FAST_WINDOW_NS, 4):
+        now += took
+        consumed += window.size
+        window.resize(consumed, now)
+        assert window.size == size
