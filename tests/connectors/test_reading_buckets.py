@@ -17,6 +17,7 @@ from palm import ConnectorError, Files
 from palm.connectors.files.storage import read_ahead
 from palm.connectors.files.storage.downloads import download
 from palm.connectors.files.storage.locations import Location
+from palm.direct.client import sizing
 from palm.errors import Forbidden
 from palm.testing import Simulation
 from tests.connectors.test_concurrency import simulated
@@ -37,6 +38,14 @@ class Rows(palm.RegisteredServer):
     async def concurrent(self, row: dict) -> int:
         await asyncio.sleep(row["work_s"])
         return row["id"]
+
+
+class Sums(palm.MapReduceServer):
+    def map(self, row: dict) -> list[tuple[int, int]]:
+        return [(0, row["id"])]
+
+    def add(self, left: int, right: int) -> int:
+        return left + right
 
 
 @pytest.fixture
@@ -74,6 +83,34 @@ def test_small_files_are_downloaded_together(sim, store, direct, incremental):
     requests = store.select(prefix="in/f")
     assert Counter(request.operation for request in requests) == {"read": 100, "head": 100}
     assert in_turn(requests) <= 12 and store.most_at_once <= 32
+
+
+def test_later_turns_repeat_no_request_for_the_glob_or_the_files_ahead(sim, store, monkeypatch):
+    monkeypatch.setattr(sizing, "RUN_S", 0.3)
+    for id in range(100):
+        store.put(f"in/f{id:03}.jsonl", lines([id], work_s=0.01))
+    serve(sim)
+    assert run_job(sim, True) == list(range(100))
+    turns = len(list(sim.folder.glob("out/*.jsonl")))
+    assert turns > 3 and len(store.select(prefix="in/f")) <= 200 + 2 * turns
+    assert sum(request.process.startswith("rows") for request in store.select(prefix="in/*")) == 1
+
+
+def test_map_reduce_downloads_its_tables_together(sim, store, monkeypatch):
+    monkeypatch.setattr(sizing, "MAX_SPLIT_FILES", 1)
+    for id in range(10):
+        store.put(f"in/{id}.jsonl", lines([id]))
+    sim.serve(Sums, name="sums", allow_files=[ROOT])
+    sim.client().run("job", Files(f"{ROOT}/in/*"), "sums.add", into=Files(f"{ROOT}/out/{{id}}.jsonl"), direct=True)
+    assert store.lines_in("out") == [b"[0,45]"]
+    downloads = store.select("read", "out/")
+    assert (len(downloads), in_turn(downloads)) == (10, 1)
+
+
+def test_connection_limit_of_the_user_limits_the_requests(s3):  # noqa: F811  # the fixture
+    options = {"key": "a", "secret": "b", "endpoint_url": s3.url, "config_kwargs": {"max_pool_connections": 3}}
+    location = Location(f"s3://{s3.bucket}/in/*", options)
+    assert location.max_requests == 3
 
 
 def test_small_file_on_s3_takes_one_request(s3, monkeypatch):  # noqa: F811  # the fixture

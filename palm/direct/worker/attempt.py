@@ -58,7 +58,8 @@ class Attempt:
         if not all(map(self._instance.can_run, self._request.functions)):
             return None
         self._instance.note_split_progress(self._request.functions[0])
-        source = SplitInput(self._worker, self._request, self._types, self._step, self._answer)
+        known = self._worker.answers_for(self._message.effect.batch.header.job)
+        source = SplitInput(self._worker, self._request, self._types, self._step, self._answer, known)
         sinks = self._open_sinks()
 
         if self._request.survey is not None:

@@ -17,7 +17,7 @@ from palm.direct.worker.problems import Step
 from palm.direct.worker.ranges import RangeReader, Rows
 from palm.direct.worker.small_files import SmallFiles, content_key
 from palm.direct.worker.storage import InputLocation
-from palm.direct.worker.worker import Worker
+from palm.direct.worker.worker import BucketAnswers, Worker
 from palm.errors import JobChanged
 from palm.named_jobs.job_types import JobTypes
 
@@ -28,7 +28,9 @@ class SplitInput:
     It adds to `answer` what it has concluded about a CSV file, or the survey that it needs.
     """
 
-    def __init__(self, worker: Worker, request: SplitRequest, types: JobTypes, step: Step, answer: Answer) -> None:
+    def __init__(
+        self, worker: Worker, request: SplitRequest, types: JobTypes, step: Step, answer: Answer, known: BucketAnswers
+    ) -> None:
         self._worker = worker
         self._request = request
         self._types = types
@@ -38,8 +40,8 @@ class SplitInput:
         """The range that is being read. Its file must be checked again afterwards."""
         step.begin(f"{without_secrets(request.url)} cannot be opened", "checking")
         worker.allowed.check_url(request.url)
-        self._location = InputLocation(request.url, worker.cache)
-        self._small_files = SmallFiles(worker, request, self._location)
+        self._location = InputLocation(request.url, worker.cache, known.is_directory)
+        self._small_files = SmallFiles(worker, request, self._location, known.downloaded_at)
 
     def blocks(self, block_size: BlockSize, *, as_columns: bool) -> Iterator[Rows]:
         """Yield the rows of all ranges, and call `finish` afterwards. See `RangeReader.blocks`."""

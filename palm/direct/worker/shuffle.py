@@ -18,6 +18,7 @@ from typing import Any, Callable, Iterable, Iterator
 
 import msgspec
 
+from palm.connectors.files.storage.concurrency import for_each
 from palm.core.message import Failure, Status
 from palm.core.reduction.folding import PartialResult, UserCodeError
 from palm.core.reduction.keys import Key, encoding_and_identity
@@ -47,6 +48,8 @@ from palm.wire.fold import decode_tables, encode_table, join_tables, split_parti
 
 TABLE_KEYS = 1 << 17
 """The number of keys at which a table is written, unless its values reach `FILE_BYTES` first."""
+
+READ_AT_ONCE_BYTES = 16 << 20
 
 
 class Shuffle(MapFolding):
@@ -217,8 +220,8 @@ class Shuffle(MapFolding):
         """Return the encoded tables of each partition. They are merged on the way if that can save memory."""
         tables: list[list[bytes]] = [[] for _ in request.split.partitions]
         sizes = [0] * len(tables)
-        for slices in request.slices:
-            for index, part in enumerate(self._read(slices)):
+        for parts in self._read_tables(request.slices):
+            for index, part in enumerate(parts):
                 tables[index].append(part)
                 sizes[index] += len(part)
                 if sizes[index] >= FILE_BYTES + 2 * len(tables[index][0]):
@@ -226,6 +229,14 @@ class Shuffle(MapFolding):
                     tables[index] = [merged if isinstance(merged, bytes) else encode_table(merged)]
                     sizes[index] = len(tables[index][0])
         return tables
+
+    def _read_tables(self, tables: list[list[Slice]]) -> Iterator[list[bytes]]:
+        """Yield the partitions of each table. From a bucket, up to `READ_AT_ONCE_BYTES` are downloaded together."""
+        location = self._sink.location
+        largest_bytes = max((slices[-1].stop - slices[0].start for slices in tables), default=0)
+        count = max(1, READ_AT_ONCE_BYTES // max(1, largest_bytes)) if location.has_buckets else 1
+        for first in range(0, len(tables), count):
+            yield from for_each(location, self._read, tables[first : first + count])
 
     def _read(self, slices: list[Slice]) -> list[bytes]:
         """Read adjacent partitions of a table. They may be pickled, so nothing is decoded that has been changed."""

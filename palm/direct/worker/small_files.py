@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
+from math import inf
 from typing import Hashable, Sequence
 
 from palm.connectors.files.storage.block_cache import BLOCK_BYTES
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location
-from palm.connectors.files.storage.read_ahead import Download, ReadAhead, small_file_bytes
+from palm.connectors.files.storage.read_ahead import Download, ReadAhead, is_recent, small_file_bytes
 from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
 from palm.direct.worker.worker import Worker
@@ -16,7 +18,10 @@ from palm.direct.worker.worker import Worker
 class SmallFiles:
     """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges."""
 
-    def __init__(self, worker: Worker, request: SplitRequest, location: Location) -> None:
+    def __init__(
+        self, worker: Worker, request: SplitRequest, location: Location, downloaded_at: dict[Hashable, float]
+    ) -> None:
+        self._downloaded_at = downloaded_at
         self._worker = worker
         self._request = request
         self._location = location
@@ -46,15 +51,23 @@ class SmallFiles:
         for file in self._taken:
             if file.name not in unfinished:
                 self._worker.cache.discard(self._block_keys(file).values())
+                self._downloaded_at.pop(self._key_of(file), None)
 
     def _fetch(self, file: FileInfo) -> FileInfo:
         self._worker.allowed.check_name(self._request.url, self._location, file.name)
-        if self._cached_blocks(file) is not None and is_current(self._location, file):
+        if self._cached_blocks(file) is not None and self._is_current(file):
             return file
         content = download(self._location, file, 0, file.size or 0)
         for offset, key in self._block_keys(file).items():
             self._worker.cache.put(key, content[offset : offset + BLOCK_BYTES])
+        self._downloaded_at[self._key_of(file)] = time.monotonic()
         return file
+
+    def _is_current(self, file: FileInfo) -> bool:
+        return is_recent(self._downloaded_at.get(self._key_of(file), -inf)) or is_current(self._location, file)
+
+    def _key_of(self, file: FileInfo) -> Hashable:
+        return content_key(self._request, self._ranges[file.name])
 
     def _cached_blocks(self, file: FileInfo) -> list[bytes] | None:
         keys = self._block_keys(file).values()
@@ -63,7 +76,7 @@ class SmallFiles:
 
     def _block_keys(self, file: FileInfo) -> dict[int, Hashable]:
         """Return the cache's key for each block of a file, by the block's offset."""
-        key = content_key(self._request, self._ranges[file.name])
+        key = self._key_of(file)
         return {offset: (key, offset // BLOCK_BYTES) for offset in range(0, file.size or 0, BLOCK_BYTES)}
 
 

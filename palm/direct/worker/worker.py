@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from functools import cached_property
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from itertools import count
-from typing import Callable
+from typing import Callable, Hashable
 
 import msgspec
 
@@ -23,6 +24,21 @@ from palm.runtime.user_code.declarations.json_schemas import describe_functions
 REMEMBERED_FILES = 64
 """The number of CSV files whose decisions are kept, because making them may take another pass through the file."""
 
+REMEMBERED_RUNS = 8
+
+
+@dataclass(slots=True)
+class BucketAnswers:
+    """The answers of a bucket during one run of a job, which spare its later splits the same requests.
+
+    Attributes:
+        is_directory: Whether each path with wildcards is the literal name of a directory.
+        downloaded_at: When each unfinished small file was downloaded, by the key of its content.
+    """
+
+    is_directory: dict[str, bool] = field(default_factory=dict)
+    downloaded_at: dict[Hashable, float] = field(default_factory=dict)
+
 
 class Worker:
     """An instance that was started with `--allow-files`. Several splits may use it at once, each on its own thread.
@@ -31,6 +47,7 @@ class Worker:
         numbers: Yields the numbers for `RowMessages`.
         cache: The recent blocks of remote input files.
         decisions: The decisions about recent CSV files.
+        answers_for: Returns the `BucketAnswers` for the id of the job whose messages are a run's splits.
     """
 
     def __init__(
@@ -42,6 +59,7 @@ class Worker:
         self.numbers = count()
         self.cache = BlockCache(CACHE_BYTES)
         self.decisions: OrderedDict[bytes, FileDecisions] = OrderedDict()
+        self.answers_for = lru_cache(REMEMBERED_RUNS)(lambda job: BucketAnswers())
         self._tracing = tracing
 
     @cached_property

@@ -40,7 +40,11 @@ class Download(NamedTuple, Generic[Value]):
 
     @property
     def is_fresh(self) -> bool:
-        return time.monotonic() - self.ended_at < FRESH_S
+        return is_recent(self.ended_at)
+
+
+def is_recent(downloaded_at: float) -> bool:
+    return time.monotonic() - downloaded_at < FRESH_S
 
 
 class ReadAhead(Generic[Value]):
