@@ -38,6 +38,11 @@ service also has `run`, which names a WSGI or ASGI application. `env` sets envir
 stands for an empty directory. Files that servers change outside `{folder}` are restored after each run, and prevent
 seeds from running in parallel.
 
+One service can be PostgreSQL, which works like [`sim.postgres()`](simulated-services.md#postgresql). Its `setup` names
+a function that takes the URL, and may be `async`. Each URL in `env` with the declared host, port and database is
+replaced, and keeps its driver, as in `postgresql+asyncpg://`. A URL in the code is redirected if it has the same
+database name. The set-up's random numbers are real, so give rows fixed ids if a run must repeat in another process.
+
 ### Scenario `links`
 
 `links` is a list. If several entries match a link, the last one applies.

@@ -76,6 +76,8 @@ class PalmMachine(RuleBasedStateMachine):
         payload: A Hypothesis strategy for payloads. Defaults to short byte strings.
         durable: If True, the servers keep their key-value stores on disk, as with `palm run --db`. Otherwise a store
             loses its data when all its instances have crashed. Any value other than `True` is ignored.
+        client: The `Client` that sends the jobs. It exists after `palm_setup`, so your rules and `judge` can use
+            `self.client` to call servers, read their stores and wait for tasks, which the machine does not do itself.
 
     Example:
         class WordsUnderFaults(PalmMachine):
@@ -127,9 +129,9 @@ class PalmMachine(RuleBasedStateMachine):
         - Each instance has its own globals, which are reset, as under `explore`. A global that your machine names is
           shared with the servers and is not reset, so clear it here.
 
-        Unlike `palm check`, the machine neither redirects connections nor starts services by itself. Call
-        `sim.postgres`, `sim.redis` or `sim.http` for each service, and keep the client that `sim.redis` returns if
-        your machine reads Redis. Only the instances of `server` get faults.
+        Unlike `palm check`, the machine starts no services by itself. Call `sim.postgres`, `sim.redis` or `sim.http`
+        for each service, and keep the client that `sim.redis` returns if your machine reads Redis. Only the
+        instances of `server` get faults.
 
         Args:
             sim: The simulation of this example, which has no servers yet.

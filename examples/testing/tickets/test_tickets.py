@@ -1,7 +1,7 @@
 """Three ways to test the ticket shop, which need PostgreSQL's programs. For the other two, run in this folder:
 
 palm simulate bad-day.yaml
-palm check tickets.py --setup ticket_fixtures:prepare
+palm check tickets.py --setup ticket_fixtures:prepare --only-required --call order '{"id": "ann", "seats": 2}'
 """
 
 import os
