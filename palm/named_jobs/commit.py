@@ -178,7 +178,7 @@ class Commit:
         if self._unsaved is not None:
             position = self._unsaved.position
             is_read = is_read or self._unsaved.is_last
-        tx.execute(
+        tx.defer(
             "UPDATE palm_jobs SET sent = sent + ?, delivered = delivered + ?, failed = failed + ?, "
             "expired = expired + ?, dead_lettered = dead_lettered + ?, position = ?, is_read = ?, acked = ?, form = ? "
             "WHERE id = ?",
@@ -260,12 +260,12 @@ class Commit:
         for chunk in self._chunks:
             ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)  # numbered ids can be computed again
             row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.type_codes, chunk.payloads))]
-            tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
+            tx.defer("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
             if chunk.records:
                 records = pack(chunk.records)
-                tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [self._id, chunk.start, records])
+                tx.defer("INSERT INTO palm_input_records VALUES (?, ?, ?)", [self._id, chunk.start, records])
             if self._readable(chunk):  # otherwise no outcome would ever close the chunk
-                tx.execute("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
+                tx.defer("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
         counts["sent"] = len(self._unsaved.payloads)
         errors: dict[int, PalmError] = {}
         for sequence, reason in self._unsaved.unreadable.items():
@@ -326,7 +326,7 @@ class Commit:
         # Close chunks before the retried messages are added, because `remaining` does not count those.
         for start, (sequences, _) in groups.items():
             if len(sequences) == shared.open_messages.chunks[start].remaining:
-                tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
+                tx.defer("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
         for sequence, ending in retried.items():
             sequences, endings = groups.setdefault(shared.open_messages.retrying[sequence].start, ([], []))
             sequences.append(sequence)
@@ -342,7 +342,7 @@ class Commit:
                 sequences, endings = list(compress(sequences, has_succeeded)), list(compress(endings, has_succeeded))
             if sequences:
                 data = pack((sequences, endings))
-                tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
+                tx.defer("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
         counts["delivered"] = len(self._endings) + len(retried) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
         if self._emitted:
@@ -466,7 +466,7 @@ class Commit:
             if not (data and is_same_for_all_sinks):
                 data = pack(sink_messages)
             row = [self._id, index, self._number, lowest, self._form.value, data]
-            tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
+            tx.defer("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
             self._outbox_bytes[index] = len(data)
 
     def _results(self) -> list[MessageResults]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import Callable, TypeVar
+from typing import Any, Callable, Sequence, TypeVar
 
 from palm.core.backoff import Backoff
 from palm.errors import ConnectorError, JobTakenOver, JournalError
 from palm.messaging.core import ClientCore
 from palm.named_jobs.job_threads import JobThreads
-from palm.ports.journal import Transaction, journal_timeout
+from palm.ports.journal import Row, Statement, Transaction, journal_timeout
 
 Value = TypeVar("Value")
 
@@ -22,6 +22,8 @@ START_RETRY_S = 5.0
 wrong address.
 """
 JOURNAL_BACKOFF = Backoff(first_ns=50_000_000, max_ns=1_000_000_000)
+
+_HISTORY = "SELECT commits, retries FROM palm_jobs WHERE id = ? AND token = ?"
 
 
 class CommitsLost(JournalError):
@@ -75,6 +77,20 @@ class JobJournal:
 
         return self.retry(attempt, retry_for_s)
 
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Return the rows of each query. It works like a read-only `transact`, but takes only one round trip."""
+
+        def attempt() -> list[list[Row]]:
+            assert self._claimed is not None, "only a claimed job has a history"
+            commits = self.commits
+            retries = self._seen_retries
+            with journal_timeout(self._core.timeout or JOURNAL_RETRY_S):
+                history, *results = self._core.journal.read([(_HISTORY, self._claimed), *queries])
+            self._compare_history(history, commits, retries)
+            return results
+
+        return self.retry(attempt)
+
     def retry(self, work: Callable[[], Value], retry_for_s: float = JOURNAL_RETRY_S) -> Value:
         """Call `work`, and again while it fails with a passing error of any database. `work` must be idempotent."""
         deadline = None
@@ -106,9 +122,10 @@ class JobJournal:
             )
 
     def _check_history(self, tx: Transaction, commits: int, retries: int) -> None:
-        if self._claimed is None:
-            return
-        rows = tx.execute("SELECT commits, retries FROM palm_jobs WHERE id = ? AND token = ?", self._claimed)
+        if self._claimed is not None:
+            self._compare_history(tx.execute(_HISTORY, self._claimed), commits, retries)
+
+    def _compare_history(self, rows: list[Row], commits: int, retries: int) -> None:
         if not rows:
             raise JobTakenOver(
                 f"the job {self._job_name!r} was deleted while it was running, or the journal has lost it in a failover"
@@ -120,3 +137,22 @@ class JobJournal:
                 "it can in a failover or a restore"
             )
         self._seen_retries = stored_retries
+
+
+class SeparateQueries:
+    """Implements `Queries` for one thread, with a `JobJournal.read` for each call. `waited_s` is their total time."""
+
+    def __init__(self, journal: JobJournal) -> None:
+        self.waited_s = 0.0
+        self._journal = journal
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        return self.execute_batch([(sql, parameters)])[0]
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        if not statements:
+            return []
+        started_at = time.monotonic()
+        results = self._journal.read(statements)
+        self.waited_s += time.monotonic() - started_at
+        return results

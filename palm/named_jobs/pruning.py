@@ -30,23 +30,23 @@ _FAILURES = (
 def prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
     """Delete inputs and results that are older than `before`, unless they have failed or a sink may reject them."""
     # The lock keeps a retry from being queued, and so from being sent, while its chunk is replaced.
-    tx.execute("UPDATE palm_jobs SET retries = retries WHERE id = ?", [job.id])
+    tx.defer("UPDATE palm_jobs SET retries = retries WHERE id = ?", [job.id])
     [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
     old_inputs = "FROM palm_inputs WHERE job = ? AND read_at < ? AND stop <= ?"
     limits = [job.id, before, acked if lowest is None else min(acked, lowest)]
-    tx.execute(f"DELETE {old_inputs} AND NOT EXISTS ({_FAILURES})", limits)
+    tx.defer(f"DELETE {old_inputs} AND NOT EXISTS ({_FAILURES})", limits)
     query = f"SELECT start {old_inputs} AND NOT EXISTS ({_FAILURES} AND state = 'queued') LIMIT {MAX_REWRITES}"
     for (start,) in _while_time_remains(tx.execute(query, limits)):
         _keep_only_failures(tx, job, start)
 
     old_results, limits = "FROM palm_emitted WHERE job = ? AND emitted_at < ?", [job.id, before]
-    tx.execute(f"DELETE {old_results} AND failures = 0", limits)
+    tx.defer(f"DELETE {old_results} AND failures = 0", limits)
     for (number,) in _while_time_remains(tx.execute(f"SELECT number {old_results} LIMIT {MAX_REWRITES}", limits)):
         [(data,)] = tx.execute("SELECT data FROM palm_emitted WHERE job = ? AND number = ?", [job.id, number])
         errors = pack([(id, value, is_error) for id, value, is_error in unpack(data) if is_error])
         update = "UPDATE palm_emitted SET data = ?, emitted_at = ? WHERE job = ? AND number = ?"
-        tx.execute(update, [errors, NEVER, job.id, number])
-    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", limits)
+        tx.defer(update, [errors, NEVER, job.id, number])
+    tx.defer("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", limits)
 
 
 def allow_pruning(tx: Transaction, job: int, starts: Iterable[int]) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Iterable, Mapping, Sequence
 
+from palm.named_jobs.queries import Queries
 from palm.named_jobs.records import escape_for_storage, pack, unpack
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateKey, StateTable
@@ -35,13 +36,13 @@ def save_ranks(tx: Transaction, job: int, ranks: Mapping[Name, Sequence[int]]) -
     StateTable(job, RecordKind.RANKS).save(tx, [(*_key_of(name), pack(values)) for name, values in ranks.items()])
 
 
-def load_ranks(tx: Transaction, job: int, names: Iterable[Name]) -> dict[Name, list[int]]:
+def load_ranks(tx: Queries, job: int, names: Iterable[Name]) -> dict[Name, list[int]]:
     keys = {name: _key_of(name) for name in names}
     stored = StateTable(job, RecordKind.RANKS).load(tx, keys.values())
     return {name: unpack(stored.get(key) or pack([OLDEST])) for name, key in keys.items()}
 
 
-def has_ranks(job: int, tx: Transaction) -> bool:
+def has_ranks(job: int, tx: Queries) -> bool:
     return bool(StateTable(job, RecordKind.RANKS).page(tx, 1))
 
 

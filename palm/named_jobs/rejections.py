@@ -13,6 +13,7 @@ from typing import Sequence
 import msgspec
 
 from palm.errors import PalmError, ResultRejected
+from palm.named_jobs.queries import Queries
 from palm.named_jobs.ranks import Ranks, load_ranks, save_ranks
 from palm.named_jobs.records import pack, pack_error, results_of, unpack, unpack_error
 from palm.ports.journal import Transaction
@@ -74,7 +75,7 @@ def save_emitted(tx: Transaction, job: int, number: int, emitted: Sequence[tuple
             failures += 1
         else:
             entries.append((id, ending, False))
-    tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", [job, number, time.time(), failures, pack(entries)])
+    tx.defer("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", [job, number, time.time(), failures, pack(entries)])
 
 
 def load_rejected_results(tx: Transaction, job: int) -> list[tuple[str, bytes, PalmError | None]]:
@@ -105,7 +106,7 @@ def take_queued_results(tx: Transaction, job: int) -> list[tuple[int | None, Mes
 # -- the results of a stream's messages -------------------------------------------------------------------------------
 
 
-def load_rejected_messages(job: int, sequences: Sequence[int], tx: Transaction) -> dict[int, Sequence[bytes]]:
+def load_rejected_messages(job: int, sequences: Sequence[int], tx: Queries) -> dict[int, Sequence[bytes]]:
     query = "SELECT sequence, results FROM palm_rejected_results WHERE job = ? AND sequence >= ? AND sequence <= ?"
     stored = dict[int, bytes](tx.execute(query, [job, min(sequences), max(sequences)]))
     return {sequence: results_of(unpack(stored[sequence])) for sequence in sequences if sequence in stored}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from contextlib import contextmanager
 from functools import partial
 from typing import Callable, Iterator
@@ -12,7 +13,7 @@ from palm.core.route import Route
 from palm.errors import BadRequest
 from palm.named_jobs.connector import FileConnector, Source
 from palm.named_jobs.incremental import is_incremental
-from palm.named_jobs.job_journal import JobJournal, Value
+from palm.named_jobs.job_journal import JobJournal, SeparateQueries, Value
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.progress import Inputs
 from palm.named_jobs.queues import InputQueue, OutcomeQueue
@@ -33,6 +34,7 @@ class SenderContext:
         files: The job's source, if it reads files.
         merged: The names of the sources in their order, if the job's source is a `Merge`.
         has_deadline: Whether the job's messages have a deadline.
+        queries: Reads the journal in one round trip for each call. A transaction from `read` takes four or more.
         send: `palm.named_jobs.sender.send` for this job.
         send_each: `palm.named_jobs.sender.send_each` for this job.
     """
@@ -60,6 +62,7 @@ class SenderContext:
         self.client = client
         self.threads = client.threads
         self.journal = journal
+        self.queries = SeparateQueries(journal)
         self.input_queue = input_queue
         self.outcome_queue = outcome_queue
         self.open_messages = open_messages
@@ -71,10 +74,21 @@ class SenderContext:
         self.has_deadline = options.deadline is not None
         self.send = partial(send, client, options)
         self.send_each = partial(send_each, client, options)
+        self._flush_wait_s = 0.0
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Call `query` in a read-only transaction, retrying while the journal is unavailable."""
         return self.journal.transact(query, read_only=True)
+
+    def flush(self) -> None:
+        """Wait until all queued outcomes are committed."""
+        started_at = time.monotonic()
+        self.outcome_queue.flush()
+        self._flush_wait_s += time.monotonic() - started_at
+
+    def journal_wait_s(self) -> float:
+        """Return the total seconds that the sender has spent in `queries` and `flush`."""
+        return self.queries.waited_s + self._flush_wait_s
 
     def advise(self, text: str) -> None:
         """Log a warning about the job's design. Unlike warnings about faults, it appears in the simulator too."""

@@ -22,6 +22,7 @@ from palm.named_jobs.streams import sender as stream_sender
 from palm.sim.journal import Standby
 from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
 from palm.testing import Simulation
+from tests.named_jobs.distance import choose_round_trip, round_trips_s
 from tests.support.rare_states import reach
 
 HEARTBEAT_S, IDLE_S, SHORT_KEEP_S, POLL_S, REST_WITHIN_S = 0.25, 1.0, 0.1, 0.1, 30
@@ -64,7 +65,9 @@ def small_simulation(rng: Random) -> Iterator[Simulation]:
                 patch.setattr(module, name, value)
         logging.disable(logging.CRITICAL)  # formatting the tracebacks would take a tenth of the time
         try:
-            with Simulation(seed=rng.randrange(2**32)) as sim:
+            seed = rng.randrange(2**32)
+            with Simulation(seed=seed) as sim:
+                choose_round_trip(sim, seed)
                 yield sim
         finally:
             logging.disable(logging.NOTSET)
@@ -119,6 +122,7 @@ class Supervisor:
         self.sim, self.name, self._run = sim, name, run
         self.jobs = sim.client(name="operator").named_jobs
         self.client = sim.async_client()
+        self._poll_s = POLL_S + round_trips_s(sim, 2)
         self.faults: list[Fault] = []
         self.has_had_fault = self.has_lost_commits = False
         self._standby: Standby | None = None
@@ -162,7 +166,7 @@ class Supervisor:
         if action == "kill":
             self.sim.crash(self.client)
         if action == "freeze and take over":
-            self.sim.freeze(self.client, 4 * POLL_S)
+            self.sim.freeze(self.client, 4 * self._poll_s)
         if action == "lose commits":
             self.has_lost_commits, self._standby = True, self.sim.cluster.world.journal.detach_standby()
         self._must_interrupt |= action == "interrupt"
@@ -170,10 +174,10 @@ class Supervisor:
         return {"lose reply": LoseReply(), "refuse": Refuse()}.get(action)
 
     def wait_until(self, is_done: Callable[[], bool]) -> bool:
-        """Keep the job running until the condition holds, for at most `REST_WITHIN_S`."""
-        deadline = self.sim.now + REST_WITHIN_S
+        """Keep the job running until the condition holds, for at most `REST_WITHIN_S` and 1,000 round trips."""
+        deadline = self.sim.now + REST_WITHIN_S + round_trips_s(self.sim, 1000)
         while self.sim.now < deadline:
-            self.sim.run(POLL_S)
+            self.sim.run(self._poll_s)
             self._restart_if_stopped()
             if len(self._tasks) <= 1 and not (self._must_interrupt or self._standby) and is_done():
                 return True
@@ -181,10 +185,10 @@ class Supervisor:
 
     def _restart_if_stopped(self) -> None:
         if self._standby is not None:
-            self.sim.run(POLL_S)
+            self.sim.run(self._poll_s)
             standby, self._standby = self._standby, None
             self.sim.cluster.world.journal.fail_over(standby)
-            self.sim.run(2 * HEARTBEAT_S)  # until the job has noticed
+            self.sim.run(2 * HEARTBEAT_S + round_trips_s(self.sim, 20))  # until the job has noticed
             if all(task.done() and not task.exception() for task in self._tasks):  # its end may be lost
                 self.start()
         if self._must_interrupt and len(self._tasks) <= 1:

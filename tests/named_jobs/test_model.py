@@ -24,6 +24,7 @@ import pytest
 from palm import Files, JobTakenOver, NoSuchJob, RegisteredServer, Table
 from palm.errors import HarnessError
 from palm.testing import Simulation
+from tests.named_jobs.distance import DISTANT, choose_round_trip, round_trips_s
 from tests.named_jobs.pipelines import (
     IDLE_S,
     SEEN,
@@ -214,6 +215,7 @@ class Example:
             if ended < len(job.orders):
                 since_s = max(times[0], job.due_s[ended])
                 excuses = [FAULT_S[kind] for at_s, kind in job.faults if since_s - FAULT_S[kind] <= at_s <= times[-1]]
+                excuses.append(round_trips_s(self.sim, 100))  # closed windows are committed before further messages
                 assert times[-1] - since_s <= COMMIT_WITHIN_S + sum(excuses), "work that has arrived is done"
         assert all(len(threads) <= 1 for threads in SEEN[0].generator_threads), "a generator stays on one thread"
         # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
@@ -272,6 +274,7 @@ def check_table_with_refusals(stored: list[tuple], rows: list[tuple], refused: s
 def check_example(seed: int) -> None:
     job = generate(seed)
     with Simulation(seed=seed) as sim:
+        choose_round_trip(sim, seed)
         example = Example(sim, job)
         example.run_under_faults()
         example.check_sinks(expected_rows(job, is_repaired=False), example.refused)
@@ -282,6 +285,7 @@ def check_example(seed: int) -> None:
 
 
 @pytest.mark.reaches(
+    DISTANT,
     "a part of a message fails before a keyed table",
     "an old total is retried",
     "a generator waits",

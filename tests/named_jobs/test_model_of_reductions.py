@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm.errors import ResultRejected
+from tests.named_jobs.distance import DISTANT
 from tests.named_jobs.supervision import Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -48,7 +49,7 @@ class Reduction:
                 assert self.results.setdefault(id, json.loads(payload)) == json.loads(payload)
 
 
-@pytest.mark.reaches("a retry gives a second result", "a rejected result is written again", "kill")
+@pytest.mark.reaches(DISTANT, "a retry gives a second result", "a rejected result is written again", "kill")
 @random_examples(4)
 def test_each_run_reduces_the_messages_that_succeed_in_it(seed: int) -> None:
     with small_simulation(rng := Random(seed)) as sim:

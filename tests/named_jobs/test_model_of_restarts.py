@@ -24,6 +24,7 @@ from palm.errors import DeadlineExpired, HandlerFailed, JobChanged, ResultReject
 from palm.named_jobs import commit
 from palm.payloads.declared import StringForm
 from palm.testing import Simulation
+from tests.named_jobs.distance import DISTANT, round_trips_s
 from tests.named_jobs.supervision import (
     HEARTBEAT_S,
     SHORT_KEEP_S,
@@ -341,7 +342,7 @@ class Job:
             supervisor.faults = [Fault("lose commits", "COMMIT", "before", self.rng.randint(1, 3))]
         if not supervisor.is_running:
             supervisor.start()
-        supervisor.wait_until(
+        has_rested = supervisor.wait_until(
             lambda: (
                 supervisor.is_at_rest(len(self.messages))
                 and (self.style == "generator" or self.acked == len(self.deliveries))
@@ -355,12 +356,15 @@ class Job:
         assert not info or (info.created_at, info.token) == (self.info.created_at, self.info.token)
         assert (self.info.state, self.info.error) == ("finished" if self.is_complete else "running", "")
         assert self.style == "generator" or self.acked == len(self.deliveries)
-        assert self.is_complete or self.info.updated_at > self.sim.journal.now() - 3 * HEARTBEAT_S, "a heartbeat is due"
+        silent_s = self.sim.journal.now() - self.info.updated_at
+        longest_commit_s = round_trips_s(self.sim, 100)  # one that has to find several rejected results
+        assert self.is_complete or silent_s < 3 * HEARTBEAT_S + longest_commit_s, "a heartbeat is due"
         self.check_outcomes(self.messages)
         self.check_calls(messages)
         for sink in self.sinks.values():
             assert sorted(sink.written()) == sorted(sink.expected), sink.name
             assert sink.is_finished or not self.is_complete
+        assert has_rested, "the job makes no progress"
 
     def check_outcomes(self, ended: list[Message]) -> None:
         jobs, errors = self.supervisor.jobs, Counter(message.error for message in ended)
@@ -400,7 +404,7 @@ class Job:
     def check_pruning(self) -> None:
         """Only the chunks that have a failure are left."""
         reach("outcomes are pruned")
-        self.sim.run(4 * HEARTBEAT_S)
+        self.sim.run(4 * HEARTBEAT_S + round_trips_s(self.sim, 40))
         failed = [message.sequence for message in self.messages if message.error]
         for outcome in self.supervisor.jobs.outcomes(self.name):
             assert any(abs(outcome.sequence - sequence) < commit.CHUNK_MESSAGES for sequence in failed)
@@ -445,6 +449,7 @@ class Job:
 
 
 @pytest.mark.reaches(
+    DISTANT,
     "an output is repeated",
     "a message is delivered again",
     "a retry is written only to some sinks",

@@ -21,6 +21,7 @@ import palm
 from palm.cli.jobs import _list as print_jobs
 from palm.errors import BadRequest, HandlerFailed
 from palm.testing import Simulation
+from tests.named_jobs.distance import DISTANT, choose_round_trip
 from tests.named_jobs.pipelines import SEEN, SERVERS, Pipeline, generate
 from tests.named_jobs.test_model import Example
 from tests.support.examples import ALL, thinned
@@ -187,6 +188,7 @@ def check_example(seed: int) -> None:
     may_overlap = first.keys() & second.keys() or "pairs.finished" in job.route and first and second
     is_refused = bool(has_table and may_overlap)
     with Simulation(seed=seed) as sim:
+        choose_round_trip(sim, seed)
         example = Totals(sim, job)
         example.run_under_faults()
         rejected = example.refused & set(first) - failed
@@ -218,6 +220,7 @@ def check_example(seed: int) -> None:
 
 
 @pytest.mark.reaches(
+    DISTANT,
     "a key fails",
     "a sink rejects a key",
     "a key and a message fail",

@@ -61,15 +61,15 @@ class Agenda:
         self._entries = StateTable(job.id, RecordKind.AGENDA - index)
         self._states = StateTable(job.id, index)
         self.summary = AgendaSummary(NO_WATERMARK)
-        if stored := job.read(lambda tx: self._entries.get(tx, _SUMMARY_POSITION)):
+        if stored := self._entries.get(job.queries, _SUMMARY_POSITION):
             self.summary = msgspec.msgpack.decode(stored, type=AgendaSummary)
         self._waiting = job.read(partial(WaitingCount, job.id, index))
         job.outcome_queue.record(Progress(write=self._waiting.add(0)))
 
     def first_entries(self, limit: int, until_us: int) -> list[Entry]:
         """Wait until all changes are committed, and return up to `limit` entries with times up to `until_us`."""
-        self._job.outcome_queue.flush()
-        rows = self._job.read(partial(self._entries.page, limit=limit, until=until_us))
+        self._job.flush()
+        rows = self._entries.page(self._job.queries, limit=limit, until=until_us)
         # The row of a timer has no value, because its position says everything.
         return [
             decode_entry(value) if value else Entry(time_us, order, key=order[len(TIMER) :])
@@ -79,7 +79,7 @@ class Agenda:
     def load_states(self, keys: Iterable[bytes]) -> dict[bytes, KeyState]:
         """Return the committed state and timer of each key, including the keys that have none."""
         wanted = sorted(keys)
-        values = self._job.read(lambda tx: self._states.load_columns(tx, [TIMED_STATE] * len(wanted), wanted))
+        values = self._states.load_columns(self._job.queries, [TIMED_STATE] * len(wanted), wanted)
         states = {}
         for key, value in zip(wanted, values, strict=True):
             states[key] = KeyState(key, *_decode_state(value)) if value else KeyState(key)

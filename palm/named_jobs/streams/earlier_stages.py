@@ -58,7 +58,7 @@ class EarlierStages:
         self._has_warned = False
         self._table = StateTable(job.id, RecordKind.RESULT_OFFSETS)
         self._offsets: OffsetRange | None = None
-        if stored := job.read(lambda tx: self._table.get(tx, (index, b""))):
+        if stored := self._table.get(job.queries, (index, b"")):
             self._offsets = msgspec.msgpack.decode(stored, type=OffsetRange)
 
     def note_results(self, events: Events, indexes: Indexes) -> list[Write]:

@@ -46,14 +46,14 @@ class FailedTimers:
         self._index = index
         self._agenda = agenda
         self._table = StateTable(job.id, RecordKind.FAILED_TIMERS - index)
-        self._may_exist = bool(job.read(partial(self._table.page, limit=1)))
+        self._may_exist = bool(self._table.page(job.queries, limit=1))
         self._has_warned = False
 
     def load(self, keys: Iterable[bytes]) -> Timers:
         """Return the committed failed timers of those keys that have one."""
         if not self._may_exist:
             return {}
-        stored = self._job.read(partial(self._table.load, state_keys=[(TIMER_ROWS, key) for key in keys]))
+        stored = self._table.load(self._job.queries, state_keys=[(TIMER_ROWS, key) for key in keys])
         return {key: _decode_timer(value) for (_, key), value in stored.items() if value}
 
     def hold_events(self, timers: Timers, steps: list[Entry], page: Page) -> list[Entry]:

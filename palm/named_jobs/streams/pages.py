@@ -135,7 +135,7 @@ class PageRunner:
 
     def retry_timers(self, keys: list[bytes], watermark_us: int) -> list[Write]:
         """Make the failed timers of these keys due again: at the watermark, unless events are held behind them."""
-        self._job.outcome_queue.flush()
+        self._job.flush()
         before = self._agenda.load_states(set(keys))
         failed = self._failed_timers.load(before)  # release 0.7.0 has no such record for its failures
         for timer in failed.values():
@@ -154,8 +154,8 @@ class PageRunner:
         """
         keyed_states = StateTable(self._job.id, self._index)
         while True:
-            self._job.outcome_queue.flush()
-            rows = self._job.read(partial(keyed_states.page, limit=CONVERSION_ROWS))
+            self._job.flush()
+            rows = keyed_states.page(self._job.queries, limit=CONVERSION_ROWS)
             if not rows:
                 return
             before = {key: KeyState(key, state) for _, key, state in rows}

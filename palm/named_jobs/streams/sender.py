@@ -11,7 +11,6 @@ next batches resume each event at its stage, as a retry does. No function runs t
 
 from __future__ import annotations
 
-import time
 from contextlib import nullcontext
 from functools import partial
 from itertools import filterfalse, pairwise
@@ -29,6 +28,7 @@ from palm.named_jobs.ranks import RANKS_PER_COMMIT, Ranks, has_ranks
 from palm.named_jobs.records import NumberedIds
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
+from palm.named_jobs.streams.batch_timer import BatchTimer
 from palm.named_jobs.streams.concurrency import Concurrency
 from palm.named_jobs.streams.earlier_stages import EarlierStages
 from palm.named_jobs.streams.events import Events, Indexes, Numbered, is_uniform, where
@@ -54,6 +54,8 @@ repeated.
 
 IDLE_CHECK_INTERVAL_S = 0.1
 RESET_CHECK_INTERVAL_S = 2.0
+OVERDUE_IDLE_S = 60.0
+"""How long unprocessed records may keep a silent stage from becoming idle before a warning says so."""
 
 _SAVE_NEXT_SEQUENCE = (
     "INSERT INTO palm_streams (job, next_sequence) VALUES (?, ?) "
@@ -131,19 +133,23 @@ class StreamSender:
             if stage.idle_s is not None:
                 is_adjacent = (earlier_stage, stage) in pairwise(stateful)
                 stage.earlier = EarlierStages(job, stage.index, watermarked[:count], is_adjacent=is_adjacent)
+        self._timer = BatchTimer(job)
         self._size = BatchSize()
         self._retry_size = BatchSize()
         self._ranked_from = 1 + stateful[-1].index
         """The index in the route at which events get their ranks."""
         self._next_rank = 0
-        job.traits.has_set_aside = job.read(partial(has_ranks, job.id))
+        job.traits.has_set_aside = has_ranks(job.id, job.queries)
         self._waiting = Events()
         """The inputs that are waiting for the next batch."""
         self._numbered = Numbered(job.prefix)
         self._last_record = NO_RECORD
         self._is_finished = False
+        self._drained_at = job.source_wait_s()
+        """The job's total wait for its source when it last had no backlog."""
+        self._has_warned_of_backlog = False
         self._retries = -1
-        rows = job.read(lambda tx: tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [job.id]))
+        rows = job.queries.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [job.id])
         self._next_sequence: int = rows[0][0] if rows else 0
         """The first sequence number that has not been in a batch. A lower one is a retry or has been postponed."""
         self._passed = 0
@@ -166,9 +172,10 @@ class StreamSender:
             # A reopened window would otherwise give a new result after every batch of its replayed events.
             if not (is_replay and self._has_backlog()):
                 self._emit_closed_windows()
-            if not (self._waiting or self._is_finished):
-                self._close_idle_windows()
+                if not self._is_finished:
+                    self._close_idle_windows()
             if not self._is_finished:
+                self._warn_if_backlog_prevents_idle()
                 for timed in self._timed.values():
                     timed.follow_clock(self._has_backlog())
                     self._release(timed)
@@ -239,7 +246,7 @@ class StreamSender:
     def _process_inputs(self, batch: Events, is_retry: bool) -> None:
         """Pass a batch through the route, and put the messages that were postponed back in front of the others."""
         size = self._retry_size if is_retry else self._size
-        started_at = time.monotonic()
+        self._timer.start()
         changes = Changes(size_bytes=batch.size_bytes, patience_s=inf if is_retry else size.patience_s)
         sequences: list[Any] = batch.sequences
         events_by_stage = {0: batch}
@@ -264,7 +271,7 @@ class StreamSender:
             self._waiting = unfinished + self._waiting
             size.record_postponed(len(unfinished), max(changes.seconds_by_stage.values()), concurrency)
         else:
-            size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes, concurrency)
+            size.record(len(sequences), self._timer.stop(), changes.size_bytes, concurrency)
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -281,7 +288,7 @@ class StreamSender:
     def _emit(self, stage: WindowedStage, rows: list[tuple[int, bytes, bytes]], size: BatchSize) -> None:
         # Stateless stages postpone only the last results, whose windows can simply stay where they are.
         can_postpone = stage.index + 1 == self._ranked_from
-        started_at = time.monotonic()
+        self._timer.start()
         changes = Changes(patience_s=size.patience_s if can_postpone else inf)
         results, set_aside = self._pass_through({stage.index + 1: stage.results_of(rows)}, changes)
         failed = [event for event in set_aside if not event.is_postponed]
@@ -293,13 +300,28 @@ class StreamSender:
             stage.has_closed_windows = True
             size.record_postponed(postponed_count, max(changes.seconds_by_stage.values()), concurrency)
         else:
-            size.record(len(rows), time.monotonic() - started_at, changes.size_bytes, concurrency)
+            size.record(len(rows), self._timer.stop(), changes.size_bytes, concurrency)
 
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
-            stage.close_if_idle()
+            stage.close_if_idle(self._has_backlog)
             if stage.has_closed_windows:
                 self._emit_closed_windows()
+
+    def _warn_if_backlog_prevents_idle(self) -> None:
+        """With a distant journal, a few records a second are enough for some to be on their way at all times."""
+        now = self._job.source_wait_s()
+        if not self._has_backlog():
+            self._drained_at = now
+        if self._has_warned_of_backlog or self._job.files or now - self._drained_at < OVERDUE_IDLE_S:
+            return
+        first = next(iter(self._watermarked), None)
+        if first is not None and first.idle_s is not None and first.silent_s() >= first.idle_s + OVERDUE_IDLE_S:
+            self._has_warned_of_backlog = True
+            self._job.advise(
+                f"{self._job.route[first.index]} gets no events but is not idle, because the job always has "
+                "unprocessed records: if an earlier stage drops them, drop them in the source, or use a nearer journal"
+            )
 
     # -- timers -------------------------------------------------------------------------------------------------------
 
@@ -307,20 +329,20 @@ class StreamSender:
         """Run the events and timers that the watermark has released, and commit each page with its results."""
         size = self._watermarked[stage]
         while stage.is_behind:
-            started_at = time.monotonic()
+            self._timer.start()
             changes = Changes(patience_s=size.patience_s)
             events = stage.release(size.limit, changes)
-            changes.seconds_by_stage[stage.index] = time.monotonic() - started_at
+            changes.seconds_by_stage[stage.index] = self._timer.work_s()
             if changes.writes:
                 step_count = max(changes.step_count, len(events))
                 self._record((), *self._pass_through({stage.index + 1: events}, changes), {}, changes)
                 concurrency = self._concurrency.of_slowest_stage(changes)
-                size.record(step_count, time.monotonic() - started_at, changes.size_bytes, concurrency)
+                size.record(step_count, self._timer.stop(), changes.size_bytes, concurrency)
 
     def _retry_steps(self) -> None:
         """Resume the failures that have no message, because they have come out of a timed stage."""
         while self._timed:
-            started_at = time.monotonic()
+            self._timer.start()
             changes = Changes()
             index, events, timer_keys = take_queued_steps(self._job, self._retry_size.limit, self._ranked_from, changes)
             if not (count := len(events) + len(timer_keys)):
@@ -329,7 +351,7 @@ class StreamSender:
                 events.counted = [0] * len(events)  # marks them as retries, which are never late
                 self._timed[index].retry_timers(timer_keys, changes)
             self._record((), *self._pass_through({index: events}, changes), {}, changes)
-            self._retry_size.record(count, time.monotonic() - started_at, changes.size_bytes)
+            self._retry_size.record(count, self._timer.stop(), changes.size_bytes)
 
     # -- one batch ----------------------------------------------------------------------------------------------------
 
@@ -342,9 +364,9 @@ class StreamSender:
         set_aside = list[SetAside]()
         for stage in self._stages:
             if arriving := self._arrive(stage.index, events_by_stage, events, set_aside):
-                started_at = time.monotonic()
+                earlier_s = self._timer.work_s()
                 events = stage.process(arriving, changes)
-                changes.seconds_by_stage[stage.index] = time.monotonic() - started_at
+                changes.seconds_by_stage[stage.index] = self._timer.work_s() - earlier_s
                 set_aside += set_aside_in(arriving, stage.index)
                 changes.size_bytes += events.size_bytes
             else:
@@ -405,7 +427,7 @@ class StreamSender:
         else:
             ranks = dict(zip(sequences, results.ranks, strict=True))
         changes.writes.append(partial(save_set_aside, self._job.id, set_aside, self._timed_from))
-        self._job.outcome_queue.flush()  # the stages rely on there being at most one uncommitted batch
+        self._job.flush()  # the stages rely on there being at most one uncommitted batch
         self._job.outcome_queue.set_preparing(bool(self._waiting))
         self._job.outcome_queue.record(
             Progress(sequences, endings, emitted, self._stages[-1].gives, changes.write, ranks)

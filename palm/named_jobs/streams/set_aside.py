@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import Any, NamedTuple, Sequence
 
 from palm.errors import LateEvent, MessageFailed, PalmError
+from palm.named_jobs.queries import Queries
 from palm.named_jobs.ranks import OLDEST, Name, load_ranks, save_ranks
 from palm.named_jobs.records import escape_for_storage, pack_error, unpack_error
 from palm.named_jobs.rejections import forget_rejected_messages, load_rejected_messages
@@ -111,12 +112,12 @@ def resume(
     """
     sequences: list[Any] = batch.sequences
     index_of = {sequence: index for index, sequence in enumerate(sequences) if sequence < first_new}
-    job.outcome_queue.flush()  # an earlier batch's rows may not be committed yet
-    rows = [row for row in job.read(partial(_load_rows, job.id, list(index_of))) if row.sequence in index_of]
-    rejected = job.read(partial(load_rejected_messages, job.id, list(index_of)))
+    job.flush()  # an earlier batch's rows may not be committed yet
+    rows = [row for row in _load_rows(job.id, list(index_of), job.queries) if row.sequence in index_of]
+    rejected = load_rejected_messages(job.id, list(index_of), job.queries)
     rejected_ids = {sequence: batch.id_at(index_of[sequence]) for sequence in rejected}
     names = [(row.sequence, row.id) for row in rows] + list(rejected_ids.items())
-    ranks = job.read(lambda tx: load_ranks(tx, job.id, names)) if is_retry else {}
+    ranks = load_ranks(job.queries, job.id, names) if is_retry else {}
 
     without_rows = index_of.keys() - rejected.keys() - {row.sequence for row in rows}
     errors: dict[int, PalmError] = {sequence: MessageFailed(_RESULT_NOT_KEPT) for sequence in without_rows}
@@ -163,18 +164,18 @@ def take_queued_steps(
 
     Returns the stage, the events, and the keys of the timers.
     """
-    job.outcome_queue.flush()
+    job.flush()
     query = (
         "SELECT number, stage, id, payload, error FROM palm_stream_failures "
         f"WHERE job = ? AND is_queued = 1 AND {RETRIABLE_STEPS} ORDER BY stage DESC, number LIMIT ?"
     )
-    rows = job.read(lambda tx: tx.execute(query, [job.id, limit]))
+    rows = job.queries.execute(query, [job.id, limit])
     stage = rows[0][1] if rows else 0
     # Timers and events change the same states, so they cannot share a commit.
     rows = next(
         (list(run) for _, run in groupby(rows, lambda row: (row[1], IS_TIMER in vars(unpack_error(row[4]))))), []
     )
-    ranks = job.read(lambda tx: load_ranks(tx, job.id, [(None, row[2]) for row in rows]))
+    ranks = load_ranks(job.queries, job.id, [(None, row[2]) for row in rows])
     events = Events()
     timer_keys = []
     for _, _, id, payload, packed_error in rows:
@@ -198,7 +199,7 @@ def _is_due(row: _StoredEvent, error: PalmError, *, is_retry: bool) -> bool:
     return is_retry  # otherwise only a postponed part of its message is resuming
 
 
-def _load_rows(job: int, sequences: Sequence[int], tx: Transaction) -> list[_StoredEvent]:
+def _load_rows(job: int, sequences: Sequence[int], tx: Queries) -> list[_StoredEvent]:
     rows = tx.execute(
         "SELECT number, sequence, stage, id, payload, error, is_queued FROM palm_stream_failures "
         "WHERE job = ? AND sequence >= ? AND sequence <= ? ORDER BY sequence, number",

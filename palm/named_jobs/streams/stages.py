@@ -26,6 +26,7 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
+from palm.named_jobs.queries import Queries
 from palm.named_jobs.ranks import Name
 from palm.named_jobs.records import escape_for_storage, pack, results_of
 from palm.named_jobs.row_values import has_long_number, restore_numbers
@@ -177,7 +178,7 @@ class KeyedStage:
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
-        job.read(partial(self._server.check_shape, NO_WINDOW))
+        self._server.check_shape(NO_WINDOW)
 
     def process(self, events: Events, changes: Changes) -> Events:
         results = self._server.apply(events, self._server.ready_events(events, changes), None, changes)
@@ -232,7 +233,7 @@ class WatermarkedStage(ABC):
         self._explanations = StateTable(job.id, RecordKind.WATERMARK_HOLDER)
         self._explained_at = time.monotonic()
         self._explanation: bytes | None = None
-        job.read(self._load_watermarks)
+        self._load_watermarks(job.queries)
 
     @property
     def is_held_back(self) -> bool:
@@ -355,7 +356,7 @@ class WatermarkedStage(ABC):
             self._on_advance(before)
             self._job.outcome_queue.record(Progress(write=self._build_watermark_write()))
 
-    def _load_watermarks(self, tx: Transaction) -> None:
+    def _load_watermarks(self, tx: Queries) -> None:
         query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
         for watermark, partitions, reopened_until in tx.execute(query, self._key):
             self._watermarks.combined = watermark
@@ -411,7 +412,7 @@ class WindowedStage(WatermarkedStage):
         """Whether a later stage would add a corrected result to the first one, so that no result may be corrected."""
         self.window_us = window.size_us
         self._value_encoding = description.value_encoding
-        job.read(partial(self._server.check_shape, shape))
+        self._server.check_shape(shape)
 
     def process(self, events: Events, changes: Changes) -> Events:
         watermarks = self._watermarks
@@ -508,7 +509,7 @@ class WindowedStage(WatermarkedStage):
             self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
 
-    def close_if_idle(self) -> None:
+    def close_if_idle(self, has_backlog: Callable[[], bool]) -> None:
         """If the stage is idle, close the windows to which neither the source nor an earlier stage can add."""
         if self.idle_s is None or not self.has_open_windows:
             return
@@ -526,7 +527,7 @@ class WindowedStage(WatermarkedStage):
                     self.has_open_windows = self._watermarks.combined < open_until_us
                 return
         # Inputs that are pending may belong to these windows, and so may those of unreachable brokers.
-        if not (self._job.has_backlog() or self.awaits_unread_records):
+        if not (has_backlog() or self.awaits_unread_records):
             self.close_all(is_finished=False)
 
     def holds_events(self, wait_s: float) -> bool:
@@ -651,19 +652,19 @@ class _StatefulServer:
         changes.size_bytes += sum(map(len, filter(None, after.values()))) + STATE_OVERHEAD_BYTES * len(after)
         return results
 
-    def read(self, query: Callable[[Transaction], Value]) -> Value:
+    def read(self, query: Callable[[Queries], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
-        self._job.outcome_queue.flush()
-        return self._job.read(query)
+        self._job.flush()
+        return query(self._job.queries)
 
     def forget_states(self) -> None:
         """Drop the states of the previous batch, which must have been committed."""
         self._states = {}
 
-    def check_shape(self, shape: str, tx: Transaction, earlier: str = "") -> None:
+    def check_shape(self, shape: str, earlier: str = "") -> None:
         """Raise JobChanged if the stage has stored states of another shape than this one or the `earlier` one."""
         query = "SELECT shape FROM palm_stream_stages WHERE job = ? AND stage = ? AND shape NOT IN (?, ?)"
-        for (stored,) in tx.execute(query, [self._job.id, self._index, shape, earlier]):
+        for (stored,) in self._job.queries.execute(query, [self._job.id, self._index, shape, earlier]):
             raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
 
     def _columns_of(self, keys: list[Any]) -> tuple[list[int], list[bytes]]:
@@ -675,9 +676,9 @@ class _StatefulServer:
     def _load(self, keys: list[Any], reopened_until: int) -> list[bytes | None]:
         """Return the stored states of `keys`, which must be sorted."""
         ends, names = self._columns_of(keys)
-        values = self._job.read(lambda tx: self.table.load_columns(tx, ends, names))
+        values = self.table.load_columns(self._job.queries, ends, names)
         if reopened := {keys[index] for index in range(bisect_right(ends, reopened_until)) if values[index] is None}:
-            closed = self._job.read(partial(self.table.load_closed, state_keys=reopened))
+            closed = self.table.load_closed(self._job.queries, reopened)
             return list(map(closed.get, keys, values))
         return values
 

@@ -8,13 +8,17 @@ from functools import cache
 from itertools import chain
 from typing import Any, Callable, Iterable, Sequence
 
+from palm.named_jobs.queries import Queries
 from palm.named_jobs.records import pack, unpack
 from palm.ports.journal import Row, Transaction
 
 ROWS_PER_STATEMENT = 1024
-"""Each SQL statement reads or writes a group of rows, because every statement costs a database round trip and makes the
-thread release and reacquire the GIL.
+"""Each SQL statement reads or writes a group of rows, because every statement makes the thread release and reacquire
+the GIL. All groups share one round trip.
 """
+
+MAX_ARCHIVE_BYTES = 32 << 20
+"""How much of the archive of closed windows is fetched at once."""
 
 StateKey = tuple[int, bytes]
 """The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
@@ -38,7 +42,7 @@ Write = Callable[[Transaction], Any]
 
 
 def write_of(sql: str, *parameters: object) -> Write:
-    return lambda tx: tx.execute(sql, parameters)
+    return lambda tx: tx.defer(sql, parameters)
 
 
 class StateTable:
@@ -49,10 +53,10 @@ class StateTable:
         self._stage = int(stage)
         self._stage_filter = f"job = {self._job} AND stage = {self._stage}"
 
-    def get(self, tx: Transaction, state_key: StateKey) -> bytes | None:
+    def get(self, tx: Queries, state_key: StateKey) -> bytes | None:
         return self.load(tx, [state_key]).get(state_key)
 
-    def load(self, tx: Transaction, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
+    def load(self, tx: Queries, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
         """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
         none."""
         wanted = sorted(state_keys)
@@ -63,16 +67,20 @@ class StateTable:
         """Store rows of `(window_end, key, value)`. If a value is None, delete that key's row instead."""
         self.save_columns(tx, *_columns_of(sorted(rows), 3))
 
-    def load_columns(self, tx: Transaction, ends: list[int], keys: list[bytes]) -> list[bytes | None]:
+    def load_columns(self, tx: Queries, ends: list[int], keys: list[bytes]) -> list[bytes | None]:
         """Return the state or None for each window end and key. It is fastest if they are sorted, like the index."""
-        values: list[bytes | None] = []
+        sizes = []
+        queries = []
         for size, parameters in _groups(ends, keys):
             # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
-            rows = tx.execute(
+            query = (
                 f"WITH wanted (number, at, name) AS (VALUES {_numbered_rows(size)}) SELECT number, value FROM wanted "
-                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name",
-                parameters,
+                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name"
             )
+            sizes.append(size)
+            queries.append((query, parameters))
+        values: list[bytes | None] = []
+        for size, rows in zip(sizes, tx.execute_batch(queries), strict=True):
             values += map(dict[int, bytes](rows).get, range(size))
         return values
 
@@ -87,14 +95,14 @@ class StateTable:
             ends, keys, values = _columns_of(kept, 3)
         for size, parameters in _groups(ends, keys, values):
             rows = ", ".join([f"({self._job}, {self._stage}, ?, ?, ?)"] * size)
-            tx.execute(
+            tx.defer(
                 f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
                 "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
                 parameters,
             )
 
     def page(
-        self, tx: Transaction, limit: int, *, after: StateKey = BEFORE_ALL, until: int = 0
+        self, tx: Queries, limit: int, *, after: StateKey = BEFORE_ALL, until: int = 0
     ) -> list[tuple[int, bytes, bytes]]:
         """Return up to `limit` rows of `(window_end, key, value)`, in sorted order.
 
@@ -110,35 +118,34 @@ class StateTable:
     def archive(self, tx: Transaction, rows: Sequence[tuple[int, bytes, bytes]], now: float) -> None:
         """Move the rows that `page` has returned to the table of closed windows, where a replay finds them."""
         last = rows[-1][:2]
-        tx.execute(
+        tx.defer(
             "INSERT INTO palm_closed_windows (job, stage, closed_at, first_end, last_end, data) "
             "VALUES (?, ?, ?, ?, ?, ?)",
             [self._job, self._stage, now, rows[0][0], last[0], pack(rows)],
         )
-        tx.execute(
+        tx.defer(
             f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end <= ? "
             "AND (window_end, key) <= (?, ?)",
             [last[0], *last],
         )
 
-    def load_closed(self, tx: Transaction, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
+    def load_closed(self, tx: Queries, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
         """Return the value with which each window and key last closed, if the journal still has it."""
+        find = (
+            f"SELECT number, length(data) FROM palm_closed_windows WHERE {self._stage_filter} "
+            "AND last_end >= ? AND first_end <= ?"
+        )
+        ends = {end for end, _ in state_keys}
+        sizes = dict[int, int](chain.from_iterable(tx.execute_batch([(find, [end, end]) for end in ends])))
+        queries = [("SELECT data FROM palm_closed_windows WHERE number = ?", [number]) for number in sorted(sizes)]
+        group_size = max(1, MAX_ARCHIVE_BYTES // max(sizes.values(), default=1))
         states: dict[StateKey, bytes | None] = {}
-        numbers = {
-            number
-            for end in {end for end, _ in state_keys}
-            for (number,) in tx.execute(
-                f"SELECT number FROM palm_closed_windows WHERE {self._stage_filter} "
-                "AND last_end >= ? AND first_end <= ?",
-                [end, end],
-            )
-        }
-        for number in sorted(numbers):
-            for (data,) in tx.execute("SELECT data FROM palm_closed_windows WHERE number = ?", [number]):
+        for start in range(0, len(queries), group_size):
+            for (data,) in chain.from_iterable(tx.execute_batch(queries[start : start + group_size])):
                 states.update({(end, key): value for end, key, value in unpack(data) if (end, key) in state_keys})
         return states
 
-    def last_window_end(self, tx: Transaction) -> int | None:
+    def last_window_end(self, tx: Queries) -> int | None:
         [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._stage_filter}")
         return None if end is None else int(end)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from bisect import bisect_left, bisect_right
-from functools import partial
+from itertools import chain
 from math import inf
 from typing import Any, Callable, NamedTuple, Sequence
 
@@ -30,7 +30,6 @@ from palm.named_jobs.streams.pages import PageRunner
 from palm.named_jobs.streams.stages import NO_WINDOW, Changes, WatermarkedStage, seconds_text
 from palm.named_jobs.streams.tables import TIMERS, Write
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
-from palm.ports.journal import Transaction
 from palm.wire.streams import NO_TIMER, Description
 
 MAX_CLOCK_LAG_US = US_PER_S
@@ -59,7 +58,7 @@ class TimedStage(WatermarkedStage):
         self, job: SenderContext, index: int, description: Description, idle_s: float | None, *, reads_source: bool
     ) -> None:
         super().__init__(job, index, description, TIMERS, idle_s, reads_source=reads_source)
-        job.read(partial(self._server.check_shape, TIMERS, earlier=NO_WINDOW))
+        self._server.check_shape(TIMERS, earlier=NO_WINDOW)
         self.gives = description.gives  # how the function encodes a string result
         self._has_on_due = description.has_on_due
         self._agenda = Agenda(job, index)
@@ -276,7 +275,7 @@ class ClockStage(TimedStage):
 
     def catch_up(self, sequences: Sequence[Any]) -> None:
         """Advance the watermark to the moment at which the first of these messages was stored."""
-        self._chunks = self._job.read(partial(self._load_chunks, sequences[0], sequences[-1]))
+        self._chunks = self._load_chunks(sequences[0], sequences[-1])
         self._advance_to(self._chunks[0].time_us)
 
     def batch_length(self, sequences: Sequence[Any], max_timers: int) -> int:
@@ -331,8 +330,9 @@ class ClockStage(TimedStage):
         # No event can make the clock jump, so a later timer would fire only after the wait has been given up.
         return self._has_results_due(min(END_OF_TIME, round((time.time() + wait_s) * US_PER_S)))
 
-    def _load_chunks(self, first: int, last: int, tx: Transaction) -> list[_StoredChunk]:
+    def _load_chunks(self, first: int, last: int) -> list[_StoredChunk]:
         query = "SELECT start, read_at FROM palm_inputs WHERE job = ? AND start <= ?"
-        rows = tx.execute(f"{query} ORDER BY start DESC LIMIT 1", [self._job.id, first])
-        rows = rows + tx.execute(f"{query} AND start > ? ORDER BY start", [self._job.id, last, first])
+        first_chunk = (f"{query} ORDER BY start DESC LIMIT 1", [self._job.id, first])
+        later_chunks = (f"{query} AND start > ? ORDER BY start", [self._job.id, last, first])
+        rows = chain.from_iterable(self._job.queries.execute_batch([first_chunk, later_chunks]))
         return [_StoredChunk(start, round(read_at * US_PER_S)) for start, read_at in rows]

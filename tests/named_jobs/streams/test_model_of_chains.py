@@ -16,6 +16,7 @@ import pytest
 import palm
 from palm import Record, RecordBatch, Window
 from palm.errors import LateEvent
+from tests.named_jobs.distance import DISTANT, round_trips_s
 from tests.named_jobs.supervision import HEARTBEAT_S, IDLE_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -104,7 +105,7 @@ def judge(events: list[dict], stamp: str) -> tuple[dict[int, list[int]], list[di
 
 
 @pytest.mark.reaches(
-    "a partition is filtered out", "outcomes are pruned", "a correction is refused", "a gap", "an unusual time"
+    DISTANT, "a partition is filtered out", "outcomes are pruned", "a correction is refused", "a gap", "an unusual time"
 )
 @random_examples(10)
 def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
@@ -132,8 +133,9 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
             supervisor.wait_until(lambda resume_at=resume_at: sim.now >= resume_at)
         topic.events = events
 
+        assert supervisor.wait_until(lambda: supervisor.query("SELECT 1 FROM palm_stream_stages WHERE stage = 3"))
         assert supervisor.wait_until(lambda: len(topic.windows) >= len(complete)), "a complete window stays open"
-        rest_at = sim.now + 3 * IDLE_S
+        rest_at = sim.now + 3 * IDLE_S + round_trips_s(sim, 30)
         supervisor.wait_until(lambda: sim.now >= rest_at)
         assert {one["end"]: sorted(one["value"]["names"]) for one in topic.windows.values()} == complete
 
@@ -150,9 +152,9 @@ def test_chained_windows_equal_a_plain_loop(seed: int) -> None:
         stream.reset_watermark(0, stage="long.add")
         if rng.random() < 0.5:
             stream.reset_watermark(0, stage="short.add")
-            sim.run(4 * HEARTBEAT_S)
+            sim.run(4 * HEARTBEAT_S + round_trips_s(sim, 30))
             topic.events.append({"at": times[0], "names": [len(times)]})
-        sim.run(4 * HEARTBEAT_S)
+        sim.run(4 * HEARTBEAT_S + round_trips_s(sim, 30))
         supervisor.jobs.retry("chain", late=True)
         supervisor.wait_until(lambda: not supervisor.query("SELECT 1 FROM palm_failures WHERE state = 'queued'"))
         topic.is_complete = True

@@ -18,6 +18,7 @@ from palm import Merge, Window
 from palm.connectors.kafka.kafka_source import KafkaSource
 from palm.connectors.kafka.kafka_topic import Topic
 from palm.testing import Simulation
+from tests.named_jobs.distance import choose_round_trip, round_trips_s
 from tests.named_jobs.streams.unreliable_sources import Log, PollingSource, generator_of, serve_topics
 from tests.support.examples_from_seeds import random_examples
 
@@ -147,6 +148,7 @@ def test_outage_of_a_source_makes_no_event_late(kind: str, seed: int) -> None:
     server = rng.choice([timed, windowed_server(Window(10, late=LATE_S, idle=idle_s))])
     results = Results(clock)
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=seed) as sim:
+        choose_round_trip(sim, seed)
         source, logs = generate_source(kind, rng, clock, patch)
         sim.serve(Plain)
         sim.serve(server, name="stage")
@@ -154,7 +156,8 @@ def test_outage_of_a_source_makes_no_event_late(kind: str, seed: int) -> None:
         assert [event.payload for event in run.stream.failed_events()] == []
     assert results.seconds.keys() == {event["name"] for log in logs for event in log.events()}
     if "generator" not in kind and idle_s != 40:
-        assert results.seconds["busy39"] < END_S - 5, "a source that has nothing holds the watermark"
+        latest_s = END_S - 5 + round_trips_s(sim, 20)
+        assert results.seconds["busy39"] < latest_s, "a source that has nothing holds the watermark"
 
 
 TIMES_OF_RESULTS = [
@@ -192,6 +195,7 @@ def test_idle_stage_makes_no_result_of_an_earlier_stage_late(kind: str, seed: in
     later = rng.choice([*[windowed_server(Window(30, idle=1))] * 3, type("Later", (Sorted,), {"idle": 0.5})])
     results = Results(Clock())
     with Simulation(seed=seed) as sim:
+        choose_round_trip(sim, seed)
         for name, server in ("earlier", earlier), ("stamp", Stamp), ("later", later):
             sim.serve(server, name=name)
         run = sim.client().run("job", events(), ["earlier.add", "stamp.value", "later.add"], into=results)

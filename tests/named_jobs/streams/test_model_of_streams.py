@@ -21,6 +21,7 @@ import palm
 from palm import Record, Window
 from palm.errors import LateEvent, ResultRejected
 from palm.testing import Simulation
+from tests.named_jobs.distance import DISTANT
 from tests.named_jobs.streams.judge import FAR_FUTURE, Judge, apply_to_state
 from tests.named_jobs.supervision import HEARTBEAT_S, IDLE_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
@@ -265,10 +266,11 @@ class Stream:
         supervisor.faults = [generate_fault(self.rng) for _ in range(self.rng.choice([0, 1, 1, 2]))]
         if not supervisor.is_running:
             supervisor.start()
-        supervisor.wait_until(self.is_at_rest)
+        has_rested = supervisor.wait_until(self.is_at_rest)
         supervisor.faults = []
         self.check_job()
         self.check_sinks()
+        assert has_rested, "the stream makes no progress"
 
     def is_at_rest(self) -> bool:
         supervisor = self.supervisor
@@ -372,7 +374,10 @@ def check_streams(seed: int, routes: list[list[str]], rounds: int) -> None:
 
 
 @pytest.mark.reaches(
-    "an event is postponed", "a message's results are written again", "a result without a message is written again"
+    DISTANT,
+    "an event is postponed",
+    "a message's results are written again",
+    "a result without a message is written again",
 )
 @random_examples(4)
 def test_keyed_stream_equals_a_plain_loop(seed: int) -> None:
@@ -380,6 +385,7 @@ def test_keyed_stream_equals_a_plain_loop(seed: int) -> None:
 
 
 @pytest.mark.reaches(
+    DISTANT,
     "an event is postponed",
     "a window ends exactly at the watermark",
     "a window is corrected",

@@ -22,6 +22,7 @@ from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.streams.waiting_count import load_waiting
 from palm.wire.streams import NO_TIMER
+from tests.named_jobs.distance import DISTANT
 from tests.named_jobs.supervision import HEARTBEAT_S, Supervisor, generate_fault, small_simulation
 from tests.support.examples_from_seeds import random_examples
 from tests.support.rare_states import reach
@@ -229,6 +230,7 @@ def check_round(supervisor: Supervisor, topic: Topic, judge: Judge) -> None:
 
 
 @pytest.mark.reaches(
+    DISTANT,
     "an event fails",
     "a timer fails",
     "an event waits behind a failed timer",
@@ -288,7 +290,7 @@ class Outage(Rules):
         return "@" in name and not self.is_fixed and self.tries[name] <= failing_tries
 
 
-@pytest.mark.reaches("a timer succeeds at its key's next event", "a timer succeeds in a retry")
+@pytest.mark.reaches(DISTANT, "a timer succeeds at its key's next event", "a timer succeeds in a retry")
 @random_examples(5)
 def test_failed_timers_change_no_step_of_their_keys(seed: int) -> None:
     """After a retry, each key has had the steps that it would have had without the failures, in the same order."""

@@ -46,4 +46,4 @@ def test_batches_of_any_size_share_a_few_statements() -> None:
     tx, rows = mock.Mock(), [(0, b"%d" % n, b"") for n in range(3 * ROWS_PER_STATEMENT)]
     for count in range(0, len(rows), 97):
         StateTable(1, 0).save(tx, rows[:count])
-    assert len({call.args[0] for call in tx.execute.call_args_list}) == ROWS_PER_STATEMENT.bit_length()
+    assert len({call.args[0] for call in tx.defer.call_args_list}) == ROWS_PER_STATEMENT.bit_length()
