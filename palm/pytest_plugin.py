@@ -61,12 +61,19 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         metavar="SECONDS",
         help=f"time limit for shrinking a broken scenario (default: {SHRINK_S}; 0 switches shrinking off)",
     )
+    group.addoption(
+        "--palm-save-calls", metavar="FILE", help="save the calls of passing simulator tests, for palm check --examples"
+    )
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
     OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
+    if file := config.getoption("--palm-save-calls"):
+        from palm.testing.checker.saved.saving import CallSaver
+
+        config.pluginmanager.register(CallSaver(config.invocation_params.dir / file))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -33,7 +33,7 @@ from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, Timeline, show
 from palm.sim.user_code import effects
-from palm.tasks.operations import TaskOperations
+from palm.tasks.operations import PreparedTasks, TaskOperations
 from palm.tasks.stored_tasks import StoredTask
 from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
@@ -104,6 +104,8 @@ class ClientProcess(SimWorld):
         self._check_loop()
         self.sim.let_servers_start()
         super().begin(ready)
+        if self.sim.timeline.call_log is not None:
+            self.sim.timeline.call_log.clients.add(self.sim.cluster.engines[self.name].node.peer)
 
     def submit(self, callback: Callable[[], None]) -> None:
         self._check_loop()
@@ -192,7 +194,17 @@ def _restartable(source: Any) -> Iterator[Any]:
             yield source
 
 
-class _TaskOperations(TaskOperations):
+class _LoggedTaskOperations(TaskOperations):
+    """Tells the call log which tasks are the test's own."""
+
+    def enqueue(self, prepared: PreparedTasks, wake: Wake) -> Steps[list[str]]:
+        ids = yield from super().enqueue(prepared, wake)
+        if call_log := cast(ClientProcess, self._core.world).sim.timeline.call_log:
+            call_log.task_ids.update(ids)
+        return ids
+
+
+class _TaskOperations(_LoggedTaskOperations):
     """Lets the simulation skip idle time while the test waits for a task, although that wait polls the journal."""
 
     def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[StoredTask]:
@@ -234,6 +246,10 @@ class RecordedClient(Client):
 
 class RecordedAsyncClient(AsyncClient):
     process: ClientProcess
+
+    @cached_property
+    def _palm_tasks(self) -> TaskOperations:
+        return _LoggedTaskOperations(self._palm_core, is_async=True)
 
     def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: Any, **options: Any) -> AsyncJob[Any]:
         job = super().job(payloads, route, **options)

@@ -29,6 +29,7 @@ from palm.sim.history import ENDS, EntryKind
 from palm.sim.kernel import FOREVER, NANOSECONDS, Kernel
 from palm.sim.network import Link
 from palm.sim.recorder import Recorder
+from palm.sim.timeline.call_log import CallLog
 from palm.sim.timeline.model import Timeline
 from palm.testing.yaml_values import as_tree
 
@@ -102,6 +103,9 @@ class Recording:
         self._kernel: Kernel | None = kernel
         self._job_names = recorder.jobs
         self._trace_hash = ""
+        if CallLog.collected is not None:
+            timeline.call_log = CallLog()
+            CallLog.collected.append(timeline.call_log)
 
     @property
     def trace_hash(self) -> str:

@@ -7,7 +7,8 @@ for `palm run`. `--budget S` sets the seconds of CPU time, not counting imports,
 runs. Both also apply with `--only-required`.
 
 For reports, use `--html FOLDER`, `--junit FILE` or `--json`. The JSON has the keys `errors`, `questions`, `accepted`,
-`checked`, `not_checked`, `examples`, `notes`, `runs`, `complete`, `runs_left` and `budget_needed` (in seconds).
+`checked`, `not_checked`, `examples`, `notes`, `runs`, `complete`, `runs_left` and `budget_needed` (in seconds). With
+`--examples`, it also has `saved_calls`, with the numbers `total`, `chosen` and `failed`.
 
 If a replayed run passes, the command explores the same calls again, because a change may only have moved the bug.
 
@@ -67,6 +68,20 @@ calls with the longest list that fits a limit then race. A call with a `dict` al
 
 In `--call`, write a text payload as a JSON string. A function that the server enqueues as a task is checked through its
 callers, unless you give it an example.
+
+#### Saved calls
+
+`pytest --palm-save-calls` saves the calls, the messages of jobs and the tasks that a passing test's own clients have
+sent, if their payloads are text or JSON. It leaves out headers, schedules, and tasks that were enqueued with
+`connection=`. Of a test with `@explore`, it saves the first run.
+
+`--examples` chooses up to six calls of each function, from the first 50 that each test made to the server. It prefers
+those that differ in their fields, their outcomes and the calls before them. A call that changes data races with itself
+and with up to three later calls of its test. It also gets faults, unless an earlier call has taken the same path.
+
+An argument becomes a `$result` if an earlier call returned that value before the test passed it. A number must also
+have been the whole result, or a field that is named like an id or like the argument, and arguments such as `amount`
+keep their numbers. An id that is part of a longer string, or the key of a dict, stays as it is.
 
 #### Services in a check
 
@@ -153,6 +168,7 @@ def add_arguments(parser: CommandParser) -> None:
         ("--before", "call that creates state at the start of every run"),
     ):
         add(option, nargs=2, action="append", default=[], metavar=("FUNCTION", "JSON"), help=f"{purpose} (repeatable)")
+    add("--examples", type=Path, metavar="FILE", help="calls from `pytest --palm-save-calls`, used beside the others")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
     add("--settings", metavar="MODULE", help="Django's settings module (default: $DJANGO_SETTINGS_MODULE)")
     add("--budget", type=seconds, metavar="S", help=f"seconds of CPU time (default: {BUDGET_S})")
@@ -188,6 +204,8 @@ def _check(args: argparse.Namespace) -> int:
     from palm.cli.check.loading import load_subject
     from palm.testing.checker.checker import Checker
     from palm.testing.checker.guard import Guard
+    from palm.testing.checker.saved.choice import choose_calls
+    from palm.testing.checker.saved.records import read_records
     from palm.testing.checker.trials import Trials
 
     folder, program = Path.cwd(), program_of(args.target, ())
@@ -200,6 +218,7 @@ def _check(args: argparse.Namespace) -> int:
     for id in args.accept:
         if not re.fullmatch(r"[^\s:]+\.[^\s:]+:\S+", id):
             raise BadRequest(f"{id!r:.200} is not the id of a question or an error, such as shop.pay:mail")
+    records = list(read_records(args.examples)) if args.examples else []  # before the guard changes the directory
     project = accepted.project_file(folder)
     accepted.accept(project, args.accept)
     accepted_ids = accepted.read_accepted(project)
@@ -217,18 +236,19 @@ def _check(args: argparse.Namespace) -> int:
             refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
+            choice = choose_calls(args.examples, records, subject, before) if args.examples and plan is None else None
             default_s = inf if args.only_required else BUDGET_S
             trials = Trials(subject, guard, default_s if args.budget is None else args.budget, args.max_runs)
             with _progress_bar(trials, terminal):
                 checker = Checker(trials, accepted_ids, only_required=args.only_required)
                 if plan is None:
-                    report = checker.check(before, calls)
+                    report = checker.check(before, calls, choice.calls if choice else ())
                 else:
                     report = checker.replay(Workload(before, calls, args.replay.startswith(ONE_INSTANCE)), plan)
 
     for refusal in refused_at_import:
         print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")
-    presentation = check_report.Presentation(report, accepted_ids, args, folder)
+    presentation = check_report.Presentation(report, accepted_ids, args, folder, choice)
     if args.json:
         print(json.dumps(presentation.as_json()))
     else:

@@ -17,6 +17,7 @@ from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
 from palm.testing.checker.calls import ONE_INSTANCE
 from palm.testing.checker.checker import Finding, Report
+from palm.testing.checker.saved.choice import Choice
 
 MAX_SHOWN_FACTS = 6
 MAX_SHOWN_NOTES = 6
@@ -45,7 +46,10 @@ def check(*arguments):
 class Presentation:
     """A report without the accepted questions. `args` are the options that the user gave in `folder`."""
 
-    def __init__(self, report: Report, accepted: Collection[str], args: Namespace, folder: Path) -> None:
+    def __init__(
+        self, report: Report, accepted: Collection[str], args: Namespace, folder: Path, choice: Choice | None
+    ) -> None:
+        self._choice = choice
         self.questions = [finding for id, finding in sorted(report.questions.items()) if id not in accepted]
         self._accepted = sorted({*report.questions.keys() & accepted, *report.accepted_errors})
         self._findings = [*report.errors, *self.questions]
@@ -72,6 +76,7 @@ class Presentation:
             lines.append(f"note: {function}: not reached by calls made one at a time:")
             lines += [f"  {line.file}:{line.line}: {line.text}" for line in notes[:MAX_SHOWN_NOTES]]
             lines += [f"  ... and {len(notes) - MAX_SHOWN_NOTES} more"] * (len(notes) > MAX_SHOWN_NOTES)
+        lines += self._describe_saved_calls()
         if report.runs_left:
             lines.append(
                 f"About {_count(report.runs_left, 'required run')} did not fit. "
@@ -87,7 +92,7 @@ class Presentation:
 
     def as_json(self) -> dict[str, Any]:
         report = self._report
-        return {
+        result: dict[str, Any] = {
             "errors": [self._as_json(finding) for finding in report.errors],
             "questions": [self._as_json(finding) for finding in self.questions],
             "accepted": self._accepted,
@@ -100,6 +105,10 @@ class Presentation:
             "runs_left": report.runs_left,
             "budget_needed": report.budget_needed_s,
         }
+        if self._choice is not None:
+            calls, total = self._choice
+            result["saved_calls"] = {"total": total, "chosen": len(calls), "failed": len(report.saved_failures)}
+        return result
 
     def write_pages(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -135,6 +144,14 @@ class Presentation:
         file.parent.mkdir(parents=True, exist_ok=True)
         ElementTree.ElementTree(root).write(file, encoding="utf-8", xml_declaration=True)
 
+    def _describe_saved_calls(self) -> Iterator[str]:
+        if self._choice is not None:
+            calls, total = self._choice
+            yield f"Chose {len(calls)} of {_count(total, 'saved call')} in {self._args.examples}."
+        if failures := self._report.saved_failures:
+            yield f"  {len(failures)} of them failed here but not in the tests, for example: {failures[0]}"
+            yield "  Create the tests' rows and fakes with --setup."
+
     def _junit_parts(self, function: str) -> dict[str, list[str]]:
         parts = defaultdict(list)
         for finding in self._findings:
@@ -149,6 +166,8 @@ class Presentation:
     def _example_command(self, function: str) -> str:
         """Return this command with one more example call."""
         arguments = [word for pair in self._args.before for word in ("--before", *pair)]
+        if self._args.examples:
+            arguments += ["--examples", str(self._args.examples)]
         calls = [*self._args.call, self._report.examples[function]]
         arguments += [word for pair in calls for word in ("--call", *pair)]
         return shlex.join(["palm", "check", *self._arguments, *arguments])

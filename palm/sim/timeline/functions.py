@@ -21,7 +21,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, show
 from palm.sim.timing import task_start_delay
 from palm.sim.user_code import effects
-from palm.sim.user_code.origin import SourceLine, current_message
+from palm.sim.user_code.origin import SourceLine, current_batch, current_message
 from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.sim.user_code.user_files import is_user_file
 
@@ -83,11 +83,16 @@ class FunctionTracer:
             len(payloads) == 2,
         )
         self._timeline.begin(execution, process, message)
+        if self._timeline.call_log is not None and message is not None and len(payloads) == 1:
+            self._timeline.call_log.begin(execution, message, current_batch())
         return execution
 
-    def _returned(self, execution: Execution, result: str) -> None:
-        self._timeline.end(execution, "returned", result)
-        _report_blocking(RETURN, f"returns {result}")
+    def _returned(self, execution: Execution, result: object) -> None:
+        if self._timeline.call_log is not None:
+            self._timeline.call_log.end(execution, result)
+        shown = show(result)
+        self._timeline.end(execution, "returned", shown)
+        _report_blocking(RETURN, f"returns {shown}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
         text = type(error).__name__
@@ -113,7 +118,7 @@ class FunctionTracer:
                 raise
             if type(result) is not bytes and isinstance(result, Iterator):
                 return self._follow(execution, result)
-            self._returned(execution, show(result))
+            self._returned(execution, result)
             return result
 
         return traced
@@ -132,7 +137,7 @@ class FunctionTracer:
             if isinstance(results, Generator):
                 results.close()
             raise
-        self._returned(execution, show(first))
+        self._returned(execution, first)
 
     # -- async functions ----------------------------------------------------------------------------------------------
 
@@ -149,7 +154,7 @@ class FunctionTracer:
             except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
                 self._raised(execution, error)
                 raise
-            self._returned(execution, show(result))
+            self._returned(execution, result)
             return result
 
         return traced
@@ -173,7 +178,7 @@ class FunctionTracer:
                         first += [result][: MAX_SHOWN_RESULTS - len(first)]
                         yield result
                 except StopAsyncIteration:
-                    self._returned(execution, show(first))
+                    self._returned(execution, first)
                 except (Exception, asyncio.CancelledError) as error:  # recorded, and raised again
                     self._raised(execution, error)
                     raise

@@ -9,7 +9,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
-from palm.runtime.user_code.envelope import CURRENT, Envelope
+from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.sim.user_code.user_files import is_library, is_user_file
 
 _JOURNAL_MODULES = ("palm.tasks.", "palm.journal.pool", "palm.django.journal")
@@ -76,6 +76,16 @@ def current_message() -> Message | None:
     work = CURRENT.get()
     if work is None:
         return INHERITED.get().message
+    return _message_of(work)
+
+
+def current_batch() -> list[Message]:
+    """Return the messages of the running function if it takes batches, and otherwise none."""
+    work = CURRENT.get()
+    return [] if work is None else list(map(_message_of, work.together))
+
+
+def _message_of(work: Work) -> Message:
     batch, index = work.batch, work.index
     attempt = 1 if batch.attempts is None else batch.attempts[index]
     assigned_id = Envelope(work, index).id if batch.header.metadata or batch.metadata else ""

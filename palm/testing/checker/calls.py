@@ -6,7 +6,7 @@ import io
 import json
 import pickletools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import reduce
 from operator import getitem
 from typing import Any, NamedTuple
@@ -46,7 +46,7 @@ class Call(NamedTuple):
         parent[last] = value
         return Call.of(self.function, root[0])
 
-    def resolved(self, results: Sequence[Any]) -> Call:
+    def resolved(self, results: Sequence[Any] | Mapping[int, Any]) -> Call:
         """Replace the references with values from `results`. Raises BadRequest if there is no such value."""
         call = self
         for path, leaf in leaves(self.payload):
@@ -56,6 +56,10 @@ class Call(NamedTuple):
                 except (LookupError, TypeError):
                     raise BadRequest(f"no earlier call returned {json.dumps(leaf)}") from None
         return call
+
+    def with_reversed_lists(self) -> Call:
+        """Reverse the outermost lists that have several items. Lists whose items belong together stay aligned."""
+        return Call.of(self.function, _with_reversed_lists(self.payload))
 
     def __str__(self) -> str:
         return f"{self.function} {self.text}"
@@ -83,6 +87,14 @@ def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
             yield from leaves(item, (*path, key))
     else:
         yield path, value
+
+
+def _with_reversed_lists(value: Any) -> Any:
+    if isinstance(value, list):
+        return value[::-1] if len(value) > 1 else [_with_reversed_lists(item) for item in value]
+    if isinstance(value, dict) and REFERENCE not in value:
+        return {key: _with_reversed_lists(item) for key, item in value.items()}
+    return value
 
 
 def parse(data: bytes | str) -> Any:

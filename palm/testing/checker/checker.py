@@ -23,6 +23,7 @@ from palm.testing.checker.evidence import is_about_data
 from palm.testing.checker.oracle import STALE, Oracle, Uncheckable, Verdict, has_fault
 from palm.testing.checker.overlaps import describe_overlaps
 from palm.testing.checker.repeats import Repeats
+from palm.testing.checker.saved.choice import SavedCall
 from palm.testing.checker.state import RESULT
 from palm.testing.checker.trials import OutOfBudget, Trial, Trials, is_task
 from palm.testing.checker.workloads.catalog import Catalog
@@ -73,6 +74,7 @@ class Report:
         is_complete: Whether every planned run fitted into the budget.
         runs_left: About how many required runs did not fit.
         budget_needed_s: About how much CPU time the required runs take in all, if some did not fit.
+        saved_failures: The reason for each saved call that failed, although it had succeeded in its test.
     """
 
     errors: list[Finding] = field(default_factory=list)
@@ -87,6 +89,7 @@ class Report:
     is_complete: bool = False
     runs_left: int = 0
     budget_needed_s: int = 0
+    saved_failures: list[str] = field(default_factory=list)
 
 
 class _Turn(NamedTuple):
@@ -118,20 +121,21 @@ class Checker:
         self._planned: set[tuple[Workload, bool]] = set()
         gc.set_threshold(*GC_THRESHOLDS)
 
-    def check(self, before: Sequence[Call], examples: Sequence[Call]) -> Report:
-        """Check all functions, with the example calls or else with generated ones."""
+    def check(self, before: Sequence[Call], examples: Sequence[Call], saved: Sequence[SavedCall] = ()) -> Report:
+        """Check all functions, with the example calls or else with generated ones, and with the saved calls."""
         trials, probing_runs = self._trials, 0
-        self._prober = prober = Prober(trials, Catalog(trials.subject, examples), tuple(before))
+        self._prober = prober = Prober(trials, Catalog(trials.subject, examples), tuple(before), saved)
         with suppress(OutOfBudget):
-            while self._queue or prober.states:
-                if not prober.states or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
+            while self._queue or not prober.is_finished:
+                if prober.is_finished or (self._required_turns and probing_runs > PROBING_SHARE * trials.runs):
                     self._take_turn()
                     continue
                 runs = trials.runs
-                prober.probe_next_state()
+                prober.probe_next()
                 probing_runs += trials.runs - runs
                 self._plan(ranked_workloads(prober.catalog))
             self._found.is_complete = True
+        self._found.saved_failures = prober.saved_failures
         return self.report(trials.subject.signatures)
 
     def replay(self, workload: Workload, plan: Plan) -> Report:
@@ -166,6 +170,7 @@ class Checker:
             report.notes = {name: notes for name in report.checked if (notes := self._trials.evidence[name].notes)}
         if not report.is_complete and any("the budget ended" in reason for reason in report.not_checked.values()):
             untried = len(self._prober.states) * len(self._trials.evidence) if self._prober else 0
+            untried += len(self._prober.saved_calls) if self._prober else 0
             report.runs_left = max(1, sum(turn.required_runs for turn in self._required_turns) + USUAL_RUNS * untried)
             # Runs that are still to be made may reveal further ones.
             report.budget_needed_s = ceil(self._trials.spent_s * (1 + 1.5 * report.runs_left / max(1, report.runs)))
@@ -195,6 +200,8 @@ class Checker:
             own_answers = [answer for answer in answers if answer.call.function == function]
             if own_answers and all(answer.error for answer in own_answers):
                 return own_answers[0].as_reason
+        elif any(saved.call.function == function for saved in prober.saved_calls):
+            is_finished = False
         else:
             cases = prober.catalog.cases_of(function)
             if all(case.has_failed for case in cases):

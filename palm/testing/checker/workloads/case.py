@@ -25,6 +25,7 @@ class Case(NamedTuple):
         known: The values that other calls can take as arguments in this state.
         rival: The only call with which it races, such as one that competes with it for the last place in a limit.
         is_steered: Whether it came from changing an argument of another case.
+        is_saved: Whether it came from a test.
     """
 
     before: State
@@ -34,6 +35,7 @@ class Case(NamedTuple):
     changes_state: bool = False
     rival: Call | None = None
     is_steered: bool = False
+    is_saved: bool = False
 
     @property
     def function(self) -> str:

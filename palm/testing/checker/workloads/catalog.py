@@ -34,7 +34,9 @@ class Catalog:
         self.callers: dict[str, set[str]] = {}
         self.spare_states: list[State] = []
         self._reached: set[Hashable] = set()
-        """The paths and details of all footprints."""
+        """The paths and details of all footprints, except those of saved calls."""
+        self._reached_by_saved: set[Hashable] = set()
+        """Kept apart, because a generated call must still lead to further states if a saved one has taken its path."""
         for function in subject.signatures:
             if any(example.function == function for example in examples):
                 continue
@@ -51,7 +53,7 @@ class Catalog:
 
     def idle_calls(self) -> list[Call]:
         """Return the generated calls of the functions that have not changed the state so far."""
-        active = {case.function for case in self.cases if case.changes_state}
+        active = {case.function for case in self.cases if case.changes_state and not case.is_saved}
         active.update(self.callers)
         return [call for function, call in self.generated.items() if function not in active]
 
@@ -71,6 +73,23 @@ class Catalog:
         self._reached.update(footprint.details)
         return case
 
+    def keep_saved(self, case: Case, base: Trial, next_calls: Sequence[Call]) -> None:
+        """Keep a call from a test. On a known path it needs no faults, but its values and state may allow a race."""
+        self._note_problems_and_tasks(case)
+        footprint = footprint_of(case, base)
+        case = case._replace(changes_state=footprint.changes_state, is_saved=True)
+        reached = {footprint.path, *footprint.details}
+        if reached - self._reached - self._reached_by_saved:
+            self.cases.append(case)
+        elif case.changes_state:
+            self.add_race(case, case.call)
+        self._reached_by_saved.update(reached)
+        for rival in self.reversed_rivals(case):
+            self.add_race(case, rival)
+        if case.changes_state:
+            for rival in next_calls:
+                self.add_race(case, rival)
+
     def add_race(self, case: Case, rival: Call) -> None:
         """Keep a case only for a race with one call."""
         self.cases.append(case._replace(rival=rival))
@@ -88,6 +107,11 @@ class Catalog:
     def key_rivals(self, case: Case) -> list[Call]:
         """Return the calls that differ from a case's call in the key of a dict."""
         return list(keys.rivals_with_other_keys(self.subject, case.call, case.trial))
+
+    def reversed_rivals(self, case: Case) -> list[Call]:
+        """Return the call with its lists reversed, if it has any. Two batches may lock rows in opposite orders."""
+        rival = case.call.with_reversed_lists()
+        return [rival] if rival != case.call and self.is_valid(rival) else []
 
     def _is_unused_example(self, call: Call) -> bool:
         return call in self.examples and all(case.call != call for case in self.cases)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from palm.errors import BadRequest
 from palm.testing.checker import arguments
 from palm.testing.checker.arguments import Known, known_in
 from palm.testing.checker.calls import Call
-from palm.testing.checker.trials import Trial, Trials
+from palm.testing.checker.saved.choice import SavedCall
+from palm.testing.checker.trials import Answer, Trial, Trials
 from palm.testing.checker.workloads.case import Case, State, run_serially
 from palm.testing.checker.workloads.catalog import Catalog
 from palm.testing.checker.workloads.experiments import Experiments, RunsLeft
@@ -21,6 +22,8 @@ from palm.testing.checker.workloads.limits import find_race_for_limit
 MAX_DEPTH = 3
 """The most calls that are combined to create a state."""
 MAX_SPARE_STATES = 12
+MAX_NEXT_CALLS = 3
+"""With how many later calls of its test a saved call races. Each is of another function."""
 
 _FRAMEWORK_TABLE = re.compile(
     r"(django|alembic|celery|flyway|yoyo|aerich)(_\w*)?|auth_permission|auth_\w+_permissions|_?(schema_)?migrations?"
@@ -32,11 +35,15 @@ class Prober:
 
     Attributes:
         states: The states in which the functions have yet to be tried.
+        saved_calls: The calls from tests that have yet to be tried.
+        saved_failures: The reason for each saved call that fails here, although it succeeded in its test.
     """
 
-    def __init__(self, trials: Trials, catalog: Catalog, before: State) -> None:
+    def __init__(self, trials: Trials, catalog: Catalog, before: State, saved_calls: Sequence[SavedCall]) -> None:
         self.catalog = catalog
         self.states = deque([before])
+        self.saved_calls = deque(saved_calls)
+        self.saved_failures: list[str] = []
         self._trials = trials
         self._first_state = before
         self._runs_left: dict[str, RunsLeft] = defaultdict(RunsLeft)
@@ -54,7 +61,35 @@ class Prober:
         """Whether all functions have been tried in each state that one call can create."""
         return not self.states or self._depth_of(self.states[0]) > 1
 
-    def probe_next_state(self) -> None:
+    @property
+    def is_finished(self) -> bool:
+        return not self.states and not self.saved_calls
+
+    def probe_next(self) -> None:
+        """Try one more state or saved call. Saved calls follow the first state, since they are known to make sense."""
+        if self.saved_calls and self._first_state not in self.states:
+            self._probe_saved(self.saved_calls[0])
+            self.saved_calls.popleft()
+        else:
+            self._probe_next_state()
+
+    def _probe_saved(self, saved: SavedCall) -> None:
+        call = saved.call
+        base = run_serially(self._trials, saved.before)
+        if base.failure or not _can_resolve(call, base):
+            self.saved_failures.append(_describe_missing_state(call, base))
+            return
+        trial = run_serially(self._trials, saved.before, [call])
+        if trial.failure:
+            self._trials.evidence[call.function].gaps.append(trial.failure)
+            return
+        [answer] = trial.answers
+        if answer.error and not saved.has_failed_in_test:
+            self.saved_failures.append(_describe_error(answer))
+        case = Case(saved.before, call, trial, self._likely_arguments(base))
+        self.catalog.keep_saved(case, base, _next_calls(saved, base))
+
+    def _probe_next_state(self) -> None:
         """Try all functions in one more state."""
         state = self.states[0]  # it must still be waiting if the budget ends during its runs
         depth = self._depth_of(state)
@@ -142,6 +177,36 @@ class Prober:
         if varied and any(map(_has_equal_arguments, self.catalog.idle_calls())):
             path, key = varied[0]  # the first argument is usually the key
             self.states.append((*state, last_call.replaced(path, arguments.nth_after(key, 1))))
+
+
+def _can_resolve(call: Call, base: Trial) -> bool:
+    """Whether the calls that created a state have returned all the values to which a call refers."""
+    results = {index: answer.value for index, answer in enumerate(base.before) if not answer.error}
+    try:
+        call.resolved(results)
+    except BadRequest:
+        return False
+    return True
+
+
+def _next_calls(saved: SavedCall, base: Trial) -> list[Call]:
+    """Return the test's next call of each function that could also have been made at the same time as a saved call."""
+    by_function: dict[str, Call] = {}
+    for call in saved.after:
+        if _can_resolve(call, base):
+            by_function.setdefault(call.function, call)
+    return list(by_function.values())[:MAX_NEXT_CALLS]
+
+
+def _describe_missing_state(call: Call, base: Trial) -> str:
+    for answer in base.before:
+        if answer.error:
+            return _describe_error(answer)
+    return base.failure or f"no earlier call returned the id for {call.function}"
+
+
+def _describe_error(answer: Answer) -> str:
+    return f"{answer.call.function} raised {answer.error}: {answer.value}"
 
 
 def _values_in_rows(trial: Trial) -> Iterator[Known]:

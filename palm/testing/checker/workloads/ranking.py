@@ -36,13 +36,14 @@ class Ranked(NamedTuple):
 
 def ranked_workloads(catalog: Catalog) -> Iterator[Ranked]:
     """Yield the workloads of all cases so far. Some may occur more than once."""
-    cases_seen = Counter[str]()
+    cases_seen = Counter[tuple[str, bool]]()
     for case in sorted(catalog.cases, key=lambda case: not case.changes_state):
         was_rejected_at_once = case.trial.answers[0].error and not case.trial.effects
         if was_rejected_at_once or case.function in catalog.callers:
             continue
-        yield from _workloads_of(catalog, case, earlier_cases=cases_seen[case.function])
-        cases_seen[case.function] += 1
+        group = case.function, case.is_saved
+        yield from _workloads_of(catalog, case, earlier_cases=cases_seen[group])
+        cases_seen[group] += 1
 
 
 def _workloads_of(catalog: Catalog, case: Case, earlier_cases: int) -> Iterator[Ranked]:
@@ -59,6 +60,10 @@ def _workloads_of(catalog: Catalog, case: Case, earlier_cases: int) -> Iterator[
     yield Ranked(rank, case.workload_with(case.call), is_optional=is_optional)
     if case.trial.effects:
         yield Ranked(rank, case.workload_with(), has_faults=True, is_optional=is_optional)
+
+    if case.call in catalog.examples:
+        for rival in catalog.reversed_rivals(case):
+            yield Ranked(rank + _OTHER_ARGUMENTS, case.workload_with(rival))
 
     if case.changes_state:
         yield from _races_of_change(catalog, case, rank)
@@ -87,6 +92,8 @@ def _races_on_one_instance(catalog: Catalog, case: Case, rank: float, *, is_opti
     # The last variant differs in all arguments, so it shows any value that one call takes from the other.
     variants = arguments.rivals(case.call, case.known, catalog.is_valid)
     required = [case.rival or case.call, *variants[-1:], *catalog.key_rivals(case)]
+    if case.call in catalog.examples:
+        required += catalog.reversed_rivals(case)
     others = _other_calls(catalog, case, set(catalog.subject.signatures))
     for rival in dict.fromkeys([*required, *others]):
         workload = case.workload_with(rival)._replace(shares_instance=True)
@@ -117,9 +124,9 @@ def _other_calls(catalog: Catalog, case: Case, functions: set[str]) -> Iterator[
         yield arguments.bound(catalog.generated[function], known, catalog.is_valid)
         in_same_state = [other for other in catalog.cases_of(function) if other.before == case.before]
         probed = [other for other in in_same_state if other.rival is None]
-        unsteered = [other.call for other in probed if not other.is_steered]
+        unsteered = [other.call for other in probed if not other.is_steered and not other.is_saved]
         yield from unsteered[-1:]
-        yield from (other.call for other in probed if other.is_steered and other.changes_state)
+        yield from (other.call for other in probed if (other.is_steered or other.is_saved) and other.changes_state)
 
 
 def _data_of(case: Case) -> set[str]:
