@@ -13,7 +13,7 @@ from palm.named_jobs.connector import JobContext
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.stored_records import ColumnWriters, RecordKind
 from palm.named_jobs.streams.tables import StateKey, StateTable
-from palm.ports.journal import Transaction
+from palm.ports.journal import Journal, Row, Statement, Transaction
 
 Cells = dict[str, Any]
 
@@ -52,8 +52,8 @@ class RowOrder:
             for sequence, row in zip(sequences, rows, strict=True)
         ]
         self.add_spellings(stored_keys or {})
-        with nullcontext(tx) if tx else self._job.journal.transaction(read_only=True) as open_tx:
-            stored = self._states.load(open_tx, set(chain.from_iterable(keys for _, _, keys in self._writes)))
+        all_keys = set(chain.from_iterable(keys for _, _, keys in self._writes))
+        stored = self._states.load(tx or _Reads(self._job.journal), all_keys)
         self._latest = {state_key: unpack(value) for state_key, value in stored.items() if value}
         arranged = []
         for index in sorted(range(len(rows)), key=sequences.__getitem__):
@@ -77,9 +77,23 @@ class RowOrder:
                 latest |= {name: sequence for name in names if latest.get(name, sequence) <= sequence}
         if self._latest:
             with nullcontext(tx) if tx else self._job.journal.transaction() as open_tx:
-                if self._job.check_owner is not None:  # the next owner may have recorded later writes
+                # The next owner may have recorded later writes. The job's own transaction has checked that already.
+                if tx is None and self._job.check_owner is not None:
                     self._job.check_owner(open_tx)
                 self._states.save(open_tx, [(*key, pack(latest)) for key, latest in self._latest.items()])
 
     def _state_key(self, key: Any) -> StateKey:
         return self._sink, blake2b(ascii(key).encode(), digest_size=16).digest()
+
+
+class _Reads:
+    """Implements `Queries` without the two round trips that begin and end a transaction."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        return self.execute_batch([(sql, parameters)])[0]
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return self._journal.read(statements)

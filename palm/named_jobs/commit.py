@@ -409,7 +409,7 @@ class Commit:
                 sink.write_in(tx, output)
             is_written = True
             if self._shared.journal.dialect == "postgresql":  # check now, or the whole commit would fail
-                tx.execute("SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED")
+                tx.execute_batch([("SET CONSTRAINTS ALL IMMEDIATE", ()), ("SET CONSTRAINTS ALL DEFERRED", ())])
             elif violations is not None and tx.execute(_COUNT_VIOLATIONS) > violations:
                 raise ResultRejected("FOREIGN KEY constraint failed")
         except (ResultRejected, JournalError) as error:

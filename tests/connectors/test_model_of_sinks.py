@@ -76,6 +76,10 @@ class Process:
         if not read_only:
             self.take_step()
 
+    def read(self, queries: Any) -> Any:
+        with self.transaction(read_only=True) as tx:
+            return tx.execute_batch(queries)
+
     def take_step(self) -> None:
         if self.steps_left is not None:
             self.steps_left -= 1
