@@ -103,6 +103,18 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def kafka_servers() -> Iterator[str]:
     """The address of a Kafka broker. It stops after the module's tests, because it uses CPU time even while idle."""
+    from confluent_kafka.admin import AdminClient
+
+    port, controller = free_ports(2)
+    settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
+    with kafka_broker(1, port, controller):
+        AdminClient(settings | {"reconnect.backoff.max.ms": 200}).list_topics(timeout=START_S)
+        yield f"127.0.0.1:{port}"
+
+
+@contextmanager
+def kafka_broker(node: int, port: int, controller: int) -> Iterator[psutil.Process]:
+    """Start a broker, and yield its parent process. Node 1 is also the controller, on the port `controller`."""
     java = [require("java")]
     require("kafka")
     java += ["-Xms256m", "-Xmx256m", "-Xmn32m", "-XX:TieredStopAtLevel=1", "-XX:CompileThresholdScaling=10"]
@@ -110,15 +122,17 @@ def kafka_servers() -> Iterator[str]:
     # Nothing is logged, and this spares the loading of 400 classes.
     java += ["-Dlog4j2.loggerContextFactory=org.apache.logging.log4j.simple.SimpleLoggerContextFactory"]
     java += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote", "-cp", f"{KAFKA_JARS}/*"]
-    port, controller = free_ports(2)
+    roles, listeners = "broker", f"PLAINTEXT://127.0.0.1:{port}"
+    if node == 1:
+        roles, listeners = "broker,controller", f"{listeners},CONTROLLER://127.0.0.1:{controller}"
     folder = Path(tempfile.mkdtemp(prefix="palm-kafka-"))
     (folder / "kafka.properties").write_text(
         f"""
-        process.roles=broker,controller
-        node.id=1
+        process.roles={roles}
+        node.id={node}
         controller.quorum.voters=1@127.0.0.1:{controller}
         controller.listener.names=CONTROLLER
-        listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
+        listeners={listeners}
         log.dirs={folder}/data
         transaction.state.log.replication.factor=1
         transaction.state.log.min.isr=1
@@ -136,13 +150,9 @@ def kafka_servers() -> Iterator[str]:
     )
     # This is what `kafka-storage format` writes, which would need another JVM.
     (folder / "data").mkdir()
-    (folder / "data/meta.properties").write_text("version=1\nnode.id=1\ncluster.id=cGFsbS10ZXN0LWJyb2tlcg\n")
-    from confluent_kafka.admin import AdminClient
-
-    settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
-    with _running([*java, "kafka.Kafka", "kafka.properties"], folder, ready_line=""):
-        AdminClient(settings | {"reconnect.backoff.max.ms": 200}).list_topics(timeout=START_S)
-        yield f"127.0.0.1:{port}"
+    (folder / "data/meta.properties").write_text(f"version=1\nnode.id={node}\ncluster.id=cGFsbS10ZXN0LWJyb2tlcg\n")
+    with _running([*java, "kafka.Kafka", "kafka.properties"], folder, ready_line="") as watchdog:
+        yield psutil.Process(watchdog.pid)
 
 
 def _start_postgres(folder: Path) -> int:
@@ -177,12 +187,12 @@ def _as_postgres(folder: Path) -> list[str]:
 
 
 @contextmanager
-def _running(command: list[str], folder: Path, ready_line: str) -> Iterator[None]:
+def _running(command: list[str], folder: Path, ready_line: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a server for the duration of the block, and then remove its folder."""
     watchdog = _spawn(command, folder, "KILL")
     try:
         _wait_for(folder, ready_line)
-        yield
+        yield watchdog
     finally:
         os.killpg(watchdog.pid, 9)  # PostgreSQL's other processes exit when they notice
         watchdog.wait()

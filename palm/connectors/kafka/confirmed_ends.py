@@ -66,6 +66,7 @@ class ConfirmedEnds:
             return
         except library().KafkaException as error:
             self._note_outage(error.args[0].str())
+            self._topic.refresh_metadata(self._admin)
         self._request = {}
         if time.monotonic() - self._asked_at <= OUTAGE_S:
             self._ends = ends

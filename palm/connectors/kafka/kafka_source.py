@@ -103,6 +103,7 @@ class KafkaSource:
             self._description = None
             self._next_check_at = time.monotonic() + TOPIC_CHECK_S
             log.warning("the topic %r cannot be described: %s", self._topic.name, error.args[0].str())
+            self._topic.refresh_metadata(self._admin)
 
     def _read_batch(self) -> RecordBatch:
         payloads: list[bytes | Unreadable] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Iterator, Mapping
 
@@ -11,6 +11,9 @@ from palm.errors import BadRequest, ConnectorError
 
 REQUEST_TIMEOUT_MS = 15_000
 """The default for `socket.timeout.ms`, which also limits how long a job waits for the brokers when it starts."""
+
+REFRESH_WAIT_S = 1.0
+"""How long a read waits for new metadata. Together with a poll, it is too short to count as a stall of the source."""
 
 OFFSET_RESET = "auto.offset.reset"
 _OFFSET_RESETS = {
@@ -78,6 +81,14 @@ class Topic:
             last = len(topic.partitions) - 1
             raise BadRequest(f"partition is {self.partition}, but the topic {self.name!r} has partitions 0 to {last}")
         return sorted(topic.partitions) if self.partition is None else [self.partition]
+
+    def refresh_metadata(self, admin: Any) -> None:
+        """Update an admin client's list of brokers after a failed request.
+
+        Its requests wait for the broker that it knows as the controller, even if that one has left the cluster.
+        """
+        with suppress(library().KafkaException):  # the next failed request tries again
+            admin.list_topics(self.name, REFRESH_WAIT_S)
 
     def fetch_setting(self, admin: Any, name: str) -> str | None:
         """Return one of the topic's settings on the brokers, or None if they do not report it."""
