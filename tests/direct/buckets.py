@@ -34,7 +34,7 @@ class Archived(Exception):
     response = {"Error": {"Code": "InvalidObjectState"}}
 
 
-@dataclass
+@dataclass(eq=False)
 class Request:
     """`operation` is list, head, read, write, copy or delete. `process` is empty outside the simulator."""
 
