@@ -41,10 +41,10 @@ def store():
         yield opened
 
 
-def numbers(columns: int, rows: int, groups: int = 1) -> bytes:
+def numbers(columns: int, rows: int, groups: int = 1, *, use_dictionary: bool = False) -> bytes:
     values = numpy.random.default_rng(0).random(rows)
     table = pa.table({f"c{number}": values for number in range(columns)})
-    return as_parquet(table, row_group_size=rows // groups, use_dictionary=False, compression="none")
+    return as_parquet(table, row_group_size=rows // groups, use_dictionary=use_dictionary, compression="none")
 
 
 def count_rows(sim, store, direct, instances=1, service_s=0.001, chunk=20_000, **options) -> int:
@@ -100,6 +100,16 @@ def test_huge_row_group_is_fetched_64_mib_at_a_time_within_the_cache(store):
     assert 60 * MIB < served[0] < 65 * MIB and len(set(served)) <= 4
     assert served[-1] < 1.01 * len(content)
     assert peak_bytes < 96 * MIB + 2 * column_file.REQUEST_BYTES
+
+
+@pytest.mark.parametrize("use_dictionary", [False, True])
+def test_columns_whose_first_pages_exceed_the_limit_still_share_round_trips(sim, store, monkeypatch, use_dictionary):
+    """The reader takes each column whole, as one large page, or as a dictionary and a page."""
+    monkeypatch.setattr(column_plan, "STRIPE_BYTES", 1 << 16)
+    monkeypatch.setattr(column_file, "MAX_FETCH_BYTES", 4 * MIB)
+    store.put(NAME, content := numbers(80, 20_000, use_dictionary=use_dictionary))
+    assert count_rows(sim, store, direct=True) == 20_000
+    assert in_turn(store.select("read", NAME)) <= 6 and store.served_bytes <= 1.01 * len(content)
 
 
 def test_source_gives_no_rows_of_two_versions(store, monkeypatch):

@@ -225,7 +225,9 @@ def test_direct_job_equals_the_ordinary_one_in_the_simulator(kind, seed):
 @pytest.mark.parametrize("kind", ["rows", "reduction", "tables"])
 @random_examples(2)
 def test_direct_job_equals_the_ordinary_one_on_a_distant_bucket(kind, seed):
-    with object_store() as store:
+    with pytest.MonkeyPatch.context() as patch, object_store() as store:
+        # Parquet files of several row groups are then fetched by column.
+        patch.setattr("palm.connectors.files.storage.read_ahead.SMALL_FILE_BYTES", 3000)
         store.make_distant(Random(seed))
         compare_in_simulator(kind, seed, ROOT)
 

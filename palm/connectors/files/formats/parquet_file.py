@@ -147,7 +147,7 @@ def _chunk_of(column: Any, rows: range) -> ColumnChunk:
     start = column.data_page_offset
     if column.has_dictionary_page and 0 < column.dictionary_page_offset < start:
         start = column.dictionary_page_offset
-    return ColumnChunk(start, start + column.total_compressed_size, rows)
+    return ColumnChunk(start, start + column.total_compressed_size, rows, column.data_page_offset - start)
 
 
 def _timestamps_of(parquet: Any, paths: list[str]) -> Iterator[int]:

@@ -23,7 +23,7 @@ REQUEST_BYTES = 4 << 20
 MAX_GAP_BYTES = 4 << 10
 """Ranges that are this close share a request. Some writers put metadata between the columns."""
 
-AHEAD_S = 1.0
+AHEAD_S = 0.5
 """A worker fetches the rows for about this time, because another worker may get the later ones."""
 
 MAX_GROWTH = 16
@@ -110,7 +110,9 @@ class ColumnFile(io.IOBase):
         unread = list(filter(self._cached, self._plan.unread_blocks()))
         free_bytes = MAX_FETCH_BYTES - cost_of(unread)
         needed = list(chunk.blocks(start, min(stop, start + max(free_bytes, REQUEST_BYTES // 2))))
-        last_row = max(chunk.row_at(needed[-1].start), self.next_row + self._rows_ahead())
+        needed_row = chunk.row_at(needed[-1].start)
+        self._plan.expect_jump_to(needed_row)
+        last_row = max(needed_row, self.next_row + self._rows_ahead())
         return self._fetch(needed, self._plan.take(last_row, free_bytes - cost_of(needed)))
 
     def _rows_ahead(self) -> float:

@@ -24,15 +24,24 @@ class Span(NamedTuple):
 
 @dataclass(slots=True)
 class ColumnChunk:
-    """The bytes of one column in one row group. The reader has had those before the offset `read_to`."""
+    """The bytes of one column in one row group.
+
+    Attributes:
+        dictionary_bytes: The size of the dictionary at its start, which even the first row needs.
+        read_to: The offset up to which the reader has had it.
+    """
 
     start: int
     stop: int
     rows: range
+    dictionary_bytes: int = 0
     read_to: int = 0
 
     def row_at(self, offset: int) -> int:
-        return self.rows.start + len(self.rows) * (offset - self.start) // (self.stop - self.start)
+        values_start = self.start + self.dictionary_bytes
+        if offset <= values_start:
+            return self.rows.start
+        return self.rows.start + len(self.rows) * (offset - values_start) // (self.stop - values_start)
 
     def blocks(self, start: int, stop: int) -> Iterator[Span]:
         """Yield the blocks that cover some of its bytes. They have no byte of another column."""
@@ -76,6 +85,13 @@ class ColumnPlan:
         """Return the blocks that `take` has returned, and that the reader has yet to get."""
         self._taken = [stripe for stripe in self._taken if stripe.unread_blocks()]
         return [block for stripe in self._taken for block in stripe.unread_blocks()]
+
+    def expect_jump_to(self, row: int) -> None:
+        """Expect the reader to take one column after another up to this row, as it does if their pages are large."""
+        due = []
+        while self._waiting and self._waiting[0].row <= row:
+            due.append(self._waiting.popleft())
+        self._waiting.extendleft(sorted(due, key=lambda stripe: stripe.start, reverse=True))
 
     def take(self, last_row: float, max_bytes: int) -> list[Span]:
         """Return the next blocks that the rows up to `last_row` need.
