@@ -184,13 +184,16 @@ def test_jobs_that_overlap_delete_only_what_they_found_at_their_start(process: P
 
 
 @pytest.mark.reaches("a crash", "a job is interrupted while another finishes")
-def test_jobs_that_overlap_in_a_bucket_lose_no_row(process: Process) -> None:
+def test_jobs_that_overlap_in_a_bucket_lose_no_row(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
+    # With real threads, a seed would not decide which files a crash leaves.
+    monkeypatch.setattr("palm.connectors.files.storage.locations.MAX_REQUESTS", 1)
+
     @random_examples(20)
     def check(seed: int) -> None:
         rng = Random(seed)
         with object_store() as store:
             store.vary_server(rng)
-            process.connect(store, rng)
+            store.on_request = lambda request: process.take_step()
             overlap_jobs(process, new_folder(ROOT, is_partitioned=rng.random() < 0.7), rng)
 
     check()
