@@ -96,6 +96,16 @@ def test_later_turns_repeat_no_request_for_the_glob_or_the_files_ahead(sim, stor
     assert sum(request.process.startswith("rows") for request in store.select(prefix="in/*")) == 1
 
 
+def test_turn_does_not_fetch_the_files_that_it_has_no_time_for(sim, store):
+    """With slow downloads the window is large, and other workers get much of the rest."""
+    store.delay_s = lambda: 0.15
+    for id in range(80):
+        store.put(f"in/{id:02}.jsonl", lines([id], work_s=0.04))
+    serve(sim, 6)
+    assert run_job(sim, True) == list(range(80))
+    assert len(store.select("read")) <= 1.1 * 80
+
+
 def test_map_reduce_downloads_its_tables_together(sim, store, monkeypatch):
     monkeypatch.setattr(sizing, "MAX_SPLIT_FILES", 1)
     for id in range(10):

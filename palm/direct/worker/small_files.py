@@ -14,6 +14,9 @@ from palm.direct.messages import SplitRequest
 from palm.direct.splits import FileRange, InputSplit, etag_in, has_version
 from palm.direct.worker.worker import Worker
 
+MIN_TURN_FILES = 4
+"""The window that the end of a turn leaves, because a turn continues until its first row has ended."""
+
 
 class SmallFiles:
     """The downloads of one attempt. A file that has been cut or begun is left to be read in ranges."""
@@ -29,11 +32,15 @@ class SmallFiles:
         max_bytes = small_file_bytes(selects_columns="select" in request.options)
         self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch, max_bytes)
         self._taken: list[FileInfo] = []
+        self._began_at = 0.0
 
     def take(self, index: int, max_files: int | None) -> Download[FileInfo] | None:
         """Give the location the content of the range with this index. Returns None if it has not been downloaded."""
         self._location.downloaded = {}
-        taken = self._read_ahead.take(index, max_files)
+        if index == 0:
+            self._began_at = time.monotonic()
+        reachable = self._estimate_reachable_files(index)
+        taken = self._read_ahead.take(index, min(reachable, max_files or reachable))
         if taken is None:
             return None
         file = taken.value
@@ -52,6 +59,11 @@ class SmallFiles:
             if file.name not in unfinished:
                 self._worker.cache.discard(self._block_keys(file).values())
                 self._downloaded_at.pop(self._key_of(file), None)
+
+    def _estimate_reachable_files(self, done_files: int) -> int:
+        """Return how many more files this turn has time for. Another worker may get the later ones."""
+        elapsed_s = max(time.monotonic() - self._began_at, 1e-6)
+        return max(MIN_TURN_FILES, round(done_files * (self._request.run_s - elapsed_s) / elapsed_s))
 
     def _fetch(self, file: FileInfo) -> FileInfo:
         self._worker.allowed.check_name(self._request.url, self._location, file.name)
