@@ -195,6 +195,9 @@ class DjangoJournal:
                 results.append(_fetch_rows(cursor))
         return results[-len(queries) :]
 
+    def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return self.execute_batch(statements)
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:
             self.defer(sql, row)
