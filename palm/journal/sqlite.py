@@ -148,6 +148,9 @@ class SqliteConnection:
     def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
         return execute_each(self.execute, statements)
 
+    def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return self.execute_batch(statements)
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:
             self._update_write_protection(sql)

@@ -103,6 +103,12 @@ class Transaction(Protocol):
         A JournalError has that statement's position as `statement_index`.
         """
 
+    def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        """Like `execute_batch`, but a writing transaction may also commit in that round trip.
+
+        Any later statements of the block then form a new transaction, without this one's locks and settings.
+        """
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         """Run one statement for each row of parameters. Until the transaction has called `execute`, the statement may
         be buffered, in which case a later statement or the commit raises its error.

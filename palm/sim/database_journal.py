@@ -79,6 +79,9 @@ class _WatchedTransaction:
             self.tables.update(_WRITTEN_TABLE.findall(text))
         return list(self._tx.execute_batch(statements))
 
+    def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        return self.execute_batch(statements)  # the commit comes after the check for faults
+
     def has_changes(self) -> bool:
         if "palm_dispatchers" in self.tables:
             return False

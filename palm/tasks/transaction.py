@@ -51,10 +51,16 @@ class TaskTransaction:
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
         self.skip_changing = "" if dialect == "sqlite" else "FOR NO KEY UPDATE SKIP LOCKED"
 
-    def run(self, queries: Queries[Result]) -> Result:
-        """Run the statements that `queries` yields, and return its result."""
+    def run(self, queries: Queries[Result], *, commits: bool = False) -> Result:
+        """Run the statements that `queries` yields, and return its result.
+
+        With `commits`, the first round trip goes through `Transaction.commit_batch`.
+        """
         try:
             statements = next(queries)
+            if commits:
+                self.send_notifications()
+                statements = queries.send(self.raw.commit_batch(statements))
             while True:
                 statements = queries.send(self.raw.execute_batch(statements))
         except StopIteration as stop:
@@ -187,6 +193,7 @@ class TaskTransaction:
         """Pass the notifications to the database. Doing so last lets them share the commit's round trip."""
         for channel, text in self._unsent:
             self.raw.notify(channel, text)
+        self._unsent.clear()
 
 
 @contextmanager

@@ -56,6 +56,10 @@ def run_transaction(journal: Journal, seed: int) -> list[object]:
                     with pytest.raises(JournalError, match="rejected a value"):
                         tx.execute_batch([(INSERT, row), (INSERT, bad_row), *[(SELECT, [first])] * 7])
                     tx.defer("ROLLBACK TO attempt")
+        if not read_only and rng.random() < 0.3:
+            seen.append(tx.commit_batch([(INSERT, next(rows)), (SELECT, [first])]))
+            if rng.random() < 0.5:
+                tx.execute(INSERT, next(rows))
         if rng.random() < 0.1:
             raise KeyError
     return seen

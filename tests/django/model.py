@@ -19,7 +19,7 @@ from palm.sim.user_code.processes import children
 from palm.testing import Simulation
 from tests.support.rare_states import reach
 from tests.tasks.fates import RATE, Fates, Wish, run_model
-from tests.tasks.test_model import PICK, SECONDS, Observed
+from tests.tasks.test_model import PICK, ROUND_TRIP_MS, SECONDS, Observed
 from tests.tasks.workload import TIMEOUT_S
 
 django_settings.configure(
@@ -79,8 +79,11 @@ class DjangoTasks(Fates):
         instances=st.sampled_from([1, 1, 2]),
         concurrency=st.sampled_from([1, 2, 3]),
         load_s=st.sampled_from([0.3, 4]),
+        round_trip_ms=ROUND_TRIP_MS,
     )
-    def start(self, seed: int, has_faults: bool, instances: int, concurrency: int, load_s: float) -> None:
+    def start(
+        self, seed: int, has_faults: bool, instances: int, concurrency: int, load_s: float, round_trip_ms: int
+    ) -> None:
         Observed.machine, self.has_faults = self, has_faults
         self.imported: set[tuple[str, str]] = set()
         self.is_deployed = False
@@ -91,6 +94,7 @@ class DjangoTasks(Fates):
         self.client = self.sim.client()
         self.enqueue_task("quick", "plain", 0)
         self.client.task("task 0").result()
+        self.move_journal(round_trip_ms)
 
     def on_import(self, module: str, process) -> None:
         if (module, process.label) in self.imported:

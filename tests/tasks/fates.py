@@ -207,7 +207,7 @@ class Fates(Tasks):
         ]
         for first, second in combinations(plain, 2):
             is_same_lane = tasks[first].route == tasks[second].route
-            if is_same_lane and starts[first] > starts[second] + SLACK_S:
+            if is_same_lane and starts[first] > starts[second] + SLACK_S + self.history.lag_s:
                 # Limit in docs/api.md: "Tasks are claimed in order, but one can start after a later one if their key
                 # has a `limit`, or if a fault delays its worker."
                 was_interrupted = tasks[first].tries and tasks[first].tries[0].at < starts[first]

@@ -94,6 +94,8 @@ class History:
     absorbed: list[tuple[str, float]] = field(default_factory=list)
     """The tasks that `enqueue` has returned because of `unique`, and when it was called."""
     reached: set[str] = field(default_factory=set)
+    lag_s: float = 0.0
+    """How much longer a worker may take to act, because its journal is far away."""
 
     def reach(self, state: str) -> None:
         """Count a rare state once for this history, however often it is checked."""
@@ -225,7 +227,9 @@ class History:
             elif first.stage == second.stage and first.function == "once":
                 # Limit in docs/api.md: "Run a failed or cancelled task again, with the same id and payload, and with
                 # its retry count reset."
-                is_known = first.has_finished and not self._was_disturbed(first.worker, first.start, first.end + 1)
+                is_known = first.has_finished and not self._was_disturbed(
+                    first.worker, first.start, first.end + 1 + self.lag_s
+                )
                 is_replay = self._replayed(first.task, first.start - LEASE_S, second.start)
                 assert is_replay and not is_known, f"at-most-once stage ran again: {second}"
 
@@ -266,11 +270,11 @@ class History:
                     self.reach("a worker that was taken over sets progress")
                     assert shown not in stale, f"overwritten by a worker that was taken over: {run}"
             reports = runs[-1].reports
-            if reports and reports[-1].at < sample.at - PROGRESS_S:
+            if reports and reports[-1].at < sample.at - PROGRESS_S - self.lag_s:
                 # Limit in docs/api.md: "Progress that was not stored yet is lost in a stop, a freeze or an outage of
                 # the journal, too."
                 was_disturbed = self._was_disturbed(
-                    runs[-1].worker, runs[-1].start - LEASE_S, reports[-1].at + PROGRESS_S
+                    runs[-1].worker, runs[-1].start - LEASE_S, reports[-1].at + PROGRESS_S + self.lag_s
                 )
                 assert was_disturbed or shown == reports[-1].value, f"{id} shows {shown}, and not {reports[-1]}"
 
@@ -293,7 +297,7 @@ class History:
             crashed_at = [one.started_at for one in info.tries if isinstance(one.error, palm.FateUnknown)]
             # Limit in docs/api.md: "After a crash or a takeover, it therefore runs regardless of `expires`, or fails
             # with `FateUnknown` if it is `at_most_once`, even if its function had not begun."
-            was_starting = any(at and self._was_disturbed(None, at, at + 1) for at in crashed_at)
+            was_starting = any(at and self._was_disturbed(None, at, at + 1 + self.lag_s) for at in crashed_at)
             assert was_starting or any(run.function == "once" for run in runs), f"failed while it waited: {info}"
 
     # -- liveness -----------------------------------------------------------------------------------------------------
@@ -398,7 +402,7 @@ class History:
         for fault in sorted((fault for fault in self.faults if fault.start <= now), key=lambda fault: fault.start):
             unfinished_s = recovery_s if fault.start <= ended_at + recovery_s else 0
             ended_at, recovery_s = max(ended_at, fault.end), max(unfinished_s, RECOVERY_S_AFTER[fault.kind])
-        return ended_at + recovery_s if recovery_s else -inf
+        return ended_at + recovery_s + self.lag_s if recovery_s else -inf
 
     def _had(self, kind: str, worker: Any, start: float, end: float) -> bool:
         return any(

@@ -37,6 +37,8 @@ from tests.tasks.workload import FUNCTIONS, Worker
 
 WORKERS = ("front[0]", "front[1]", "back[0]")
 DRAIN_S = 35
+MAX_LAG_ROUND_TRIPS = 30
+"""How many round trips a dispatcher may need to finish its other work, and then to act on a change."""
 CI_EXAMPLES = 30
 """Each costs about a second of CPU time."""
 
@@ -47,6 +49,7 @@ LIMIT = st.sampled_from([None, 1, 2, 2, 3])
 PICK = st.integers(0, 3)
 WORKER = st.sampled_from(WORKERS)
 OUTAGE = st.sampled_from([0.002, 1, 8, 40])
+ROUND_TRIP_MS = st.sampled_from([0, 0, 200]) | st.integers(0, 200)
 
 
 class Observed(Worker):
@@ -68,14 +71,26 @@ class Tasks(RuleBasedStateMachine):
         self.acknowledged: dict[str, float] = {}
         """When `enqueue` has returned each task that is kept for good."""
 
-    @initialize(seed=st.integers(0, 1_000), has_faults=st.booleans())
-    def start(self, seed: int, has_faults: bool) -> None:
+    @initialize(seed=st.integers(0, 1_000), has_faults=st.booleans(), round_trip_ms=ROUND_TRIP_MS)
+    def start(self, seed: int, has_faults: bool, round_trip_ms: int) -> None:
         Observed.machine, self.has_faults = self, has_faults
         self.sim = self.exits.enter_context(Simulation(seed=seed))
         self.sim.serve(Observed, name="front", instances=2)
         self.sim.serve(Observed, name="back")
         self.client, self.impatient = self.sim.client(), self.sim.client(timeout=3)
         self.client.enqueue("front.plain", {"seconds": [0]}, id="first").result()
+        self.move_journal(round_trip_ms)
+
+    def move_journal(self, round_trip_ms: int) -> None:
+        """Put the journal at a distance from the workers. The model stays near, so its own times are exact."""
+        journal, travel = self.sim.journal, self.sim.journal._travel
+
+        def travel_if_worker(process, round_trips: float) -> None:
+            if process is not None and process.name.startswith(("front[", "back[", "django[")):
+                travel(process, round_trips)
+
+        journal.round_trip_ns, journal._travel = round_trip_ms * 1_000_000, travel_if_worker
+        self.history.lag_s = MAX_LAG_ROUND_TRIPS * round_trip_ms / 1000
 
     @property
     def now(self) -> float:
@@ -178,7 +193,7 @@ class Tasks(RuleBasedStateMachine):
         key, owners = f"key {len(self.history.orders)}", limit or 1
         self.enqueue([(stage, 0)], 1, 0, key, [], {"limit": limit})
         self.enqueue([("front.retried", 0)], owners, 0, key, [], {"limit": limit})
-        self.sim.run(0.2)
+        self.sim.run(0.2 + self.history.lag_s / 2)
         is_waiting = "SELECT 1 FROM palm_tasks WHERE key = ? AND state = 'scheduled' AND failed_tries > 0"
         if len(self.query(is_waiting, key)) == owners:
             self.history.reach("a task is replayed while its key's owner waits for a retry")
@@ -197,6 +212,13 @@ class Tasks(RuleBasedStateMachine):
             parents = (self.recent(0),) if "after" in options else ()
             with suppress(JournalError, NoSuchTask):
                 self.add_unique(stages, order, options | {"after": parents})
+
+    @rule()
+    def enqueue_unique_during_a_retry(self) -> None:
+        for wait_s in 0, 1.2 + self.history.lag_s / 3:
+            self.sim.run(wait_s)
+            with suppress(JournalError):
+                self.add_unique(["front.retried"], {"seconds": [1], "raises": 0}, {"after": ()})
 
     def add_unique(self, route: list[str], order: dict, options: dict) -> None:
         name, called_at, twins = f"task {len(self.history.orders)}", self.now, self.twins[tuple(route)]
@@ -272,7 +294,7 @@ class Tasks(RuleBasedStateMachine):
         self.sim.run(seconds)
         with suppress(JournalError):
             before = self.sample()
-            self.sim.run(1)
+            self.sim.run(1 + self.history.lag_s)
             holders = on_table(self.client, explanations.holders)
             after = self.sample()
             self.history.check_progress(before, after)

@@ -16,7 +16,7 @@ import palm
 from palm.testing import Simulation
 from tests.support.rare_states import reach
 from tests.tasks.fates import RATE, Fates, Wish, run_model
-from tests.tasks.test_model import PICK, SECONDS, Observed
+from tests.tasks.test_model import PICK, ROUND_TRIP_MS, SECONDS, Observed
 
 FUNCTION = st.sampled_from(["pooled", "pooled", "waits", "child", "timed_pool", "limited"])
 
@@ -46,8 +46,13 @@ class Crashing(Observed):
 class CrashingTasks(Fates):
     coordinates_rates = False
 
-    @initialize(seed=st.integers(0, 1_000), has_faults=st.booleans(), instances=st.sampled_from([1, 1, 2]))
-    def start(self, seed: int, has_faults: bool, instances: int) -> None:
+    @initialize(
+        seed=st.integers(0, 1_000),
+        has_faults=st.booleans(),
+        instances=st.sampled_from([1, 1, 2]),
+        round_trip_ms=ROUND_TRIP_MS,
+    )
+    def start(self, seed: int, has_faults: bool, instances: int, round_trip_ms: int) -> None:
         Observed.machine, self.has_faults = self, has_faults
         self.sim = self.exits.enter_context(Simulation(seed=seed))
         self.sim.serve(Crashing, name="front", instances=instances)
@@ -55,6 +60,12 @@ class CrashingTasks(Fates):
         self.client = self.sim.client()
         self.enqueue_task("pooled", 0)
         self.client.task("task 0").result()
+        self.move_journal(round_trip_ms)
+
+    def heal_and_check(self) -> None:
+        if not any(wish.crashes for wish in self.wishes.values()):  # CI has too few examples to spend one without
+            self.enqueue_beside_crashes("waits", 4, "pooled", 1)
+        super().heal_and_check()
 
     def on_crash(self, function: str) -> None:
         if function != "child":
@@ -102,7 +113,7 @@ def test_crashes_decide_no_other_fate() -> None:
 def test_slow_task_survives_a_queue_of_tasks_that_crash_its_process() -> None:
     machine = CrashingTasks()
     with machine.exits:
-        machine.start(seed=1, has_faults=False, instances=1)
+        machine.start(seed=1, has_faults=False, instances=1, round_trip_ms=0)
         machine.enqueue_task("pooled", 40)
         for _ in range(8):
             machine.enqueue_task("pooled", 12, crashes=True)

@@ -54,17 +54,17 @@ def test_idle_worker_takes_two_round_trips_for_a_heartbeat_and_two_for_a_sweep(s
 @pytest.mark.parametrize(
     ("functions", "slots", "work_s", "key", "for_each_task"),
     [
-        (1, 1, 0.1, None, 2),
+        (1, 1, 0.1, None, 1),
         (20, 1, 0.1, None, 0.5),
-        (1, 8, 0.01, None, 0.15),
-        (1, 1, 0.01, "k", 7),
-        (1, 8, 0.01, "k", 7),
+        (1, 8, 0.01, None, 0.1),
+        (1, 1, 0.01, "k", 5),
+        (1, 8, 0.01, "k", 5),
     ],
 )
 def test_round_trips_for_each_task_of_a_backlog(sim: Simulation, functions, slots, work_s, key, for_each_task) -> None:
     client = sim.client()
     for index in range(functions):
-        client.enqueue_many(f"front.f{index}", ["plain"] * (60 if slots == 1 or key else 3_000), key=key)
+        client.enqueue_many(f"front.f{index}", ["plain"] * (80 if slots == 1 or key else 4_000), key=key)
     sim.serve(plain_worker(functions, slots, work_s), name="front")
     starts, round_trips = measure(sim, 2)
     assert 0 < round_trips <= (starts + 1) * for_each_task
@@ -92,7 +92,7 @@ def test_sweep_that_takes_under_a_second_runs_every_two_seconds(sim: Simulation,
 
 
 @pytest.mark.parametrize("fixture", ["postgres_url", "pgbouncer_url"])
-def test_postgresql_stores_and_claims_for_all_lanes_in_two_round_trips(request, fixture: str) -> None:
+def test_postgresql_stores_and_claims_for_all_lanes_in_one_round_trip(request, fixture: str) -> None:
     url = request.getfixturevalue(fixture)
     with palm.Client(journal=url) as client:
         for index in range(20):
@@ -106,9 +106,9 @@ def test_postgresql_stores_and_claims_for_all_lanes_in_two_round_trips(request, 
             before = trips.count
             with dispatcher.transaction() as tx:
                 claims = [dispatcher.lanes.claim(tx, lane, 2) for lane in dispatcher.lanes.pending]
-                _, *claimed = tx.run(together(dispatcher.claims.record(tx, outcomes, str), *claims))
+                _, *claimed = tx.run(together(dispatcher.claims.record(tx, outcomes, str), *claims), commits=True)
             outcomes = [Finished(claim, [b""], "-", 1, False) for of_lane in claimed for claim in of_lane]
-            assert (len(outcomes), trips.count - before) == (40, 2)
+            assert (len(outcomes), trips.count - before) == (40, 1)
         assert trips.of(lambda: dispatcher.settle([1])) == 3
 
 

@@ -330,6 +330,7 @@ class Claims:
 
     def _announce(self, tx: TaskTransaction, numbers: Collection[int]) -> Queries[tuple[list[int], set[ClaimId]]]:
         """Notify others of the tasks' new states. Returns the tasks to settle, and the claims that have not ended."""
+        tx.notify_finished(numbers)
         # The tasks that are still held change next. Wait for them now, before new claims lock further tasks.
         lock = "FOR NO KEY UPDATE" if tx.skip_locked else ""
         held_claim = f"SELECT claim FROM palm_tasks AS held WHERE held.number = palm_tasks.number {lock}"
@@ -341,7 +342,6 @@ class Claims:
             self._dispatcher,
         )
         tx.notify_waiting([waiting for _, _, *waiting in rows])
-        tx.notify_finished(numbers)
         to_settle = []
         still_held = set()
         for is_watched, serial, number, _, state, *_ in rows:

@@ -9,11 +9,11 @@ is taken over. Nothing but the journal ever runs a stage again. See docs/interna
 
 1. The *heartbeat* renews the lease, and compares the `HeldClaims` with the journal.
 2. The *exchange* stores the new outcomes and makes new claims.
-3. The *sweep* searches the whole table for work that no notice has announced.
+3. The *sweep* searches the whole table for work that no notice has announced. Another exchange follows it.
 4. The `Settler` expires late tasks, unblocks those that wait for a key or for other tasks, and deletes old ones.
 
 The first three usually take two round trips each, however many lanes there are: one for the statements, which
-`together` merges, and one for the commit.
+`together` merges, and one for the commit. The simplest exchange takes only one.
 
 Invariants:
 
@@ -52,7 +52,7 @@ from palm.tasks.dispatch.hung_parents import HungParents
 from palm.tasks.dispatch.last_chance import LastChance
 from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
-from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Unstarted, fate_unknown_error
+from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finished, Unstarted, fate_unknown_error
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
@@ -208,7 +208,10 @@ class Dispatcher:
         to_settle, waits_for_others = self._exchange(is_draining)
         if self._sweep_timer.is_due:
             self._sweep()
-            waits_for_others = True  # the exchange has not seen the lanes that the sweep has found
+            # Free slots, and the lanes that the sweep has found, must not wait for the settler as well.
+            self._read_notices()
+            more_to_settle, waits_for_others = self._exchange(is_draining)
+            to_settle += more_to_settle
         self._settler.work(to_settle)
         if is_draining:
             # A function that has timed out may never return, so the drain does not wait for it.
@@ -317,7 +320,8 @@ class Dispatcher:
                 stored = self._progress.store(tx, {outcome.claim.number for outcome in outcomes})
                 if reads_roster:
                     tx.run(self._roster.read(tx))
-                to_settle, local = self._record_and_claim(tx, offers)
+                is_simple = not remote and self._is_simple_exchange(offers)
+                to_settle, local = self._record_and_claim(tx, offers, is_simple)
                 sent = tx.run(together(*(self._pass_on(tx, lane, plans.get(lane)) for lane in remote)))
                 self._due_timer.queue_snoozed(tx)
         except PalmError:
@@ -340,7 +344,25 @@ class Dispatcher:
                 self._core.world.submit(partial(self._remote.send, lane, runnable, self._lease.until))
         return to_settle, to_start
 
-    def _record_and_claim(self, tx: TaskTransaction, offers: Sequence[Offer]) -> tuple[list[int], list[Claim]]:
+    def _is_simple_exchange(self, offers: Sequence[Offer]) -> bool:
+        """Whether the exchange may commit before it has seen any answer.
+
+        An answer can still call for more: ending the claim of a cancelled task, or undoing claims for `LastChance`.
+        That is just as safe in a second transaction, because `HeldClaims` changes only once both have committed.
+        """
+        if self._due_timer.has_snoozed_tasks:
+            return False
+        for lane in {offer.lane for offer in offers}:
+            if self._django or lane in self._claims.plain_turn_at:  # these lock their tasks first, and then choose
+                return False
+            # If the process died while the request waited for a lock, such a task would fail without having run.
+            if options_of(self._instance.functions[lane.target.function]).at_most_once:
+                return False
+        return all(type(outcome) is Finished and outcome.is_final for outcome in self._held.outcomes)
+
+    def _record_and_claim(
+        self, tx: TaskTransaction, offers: Sequence[Offer], is_simple: bool
+    ) -> tuple[list[int], list[Claim]]:
         """Return the tasks to settle, and the claims for the offers."""
         outcomes = self._held.outcomes
         record = self._claims.record(tx, outcomes, self._placement.owner_of)
@@ -349,7 +371,7 @@ class Dispatcher:
         has_crash = has_suspect or Crashed in map(type, outcomes)
         may_queue_tasks = has_crash or self._must_scan or self._due_timer.due_at <= tx.now
         if not may_queue_tasks:  # the usual case, in which the claims need not wait for any answer
-            to_settle, claimed = tx.run(together(record, self._claim_for(tx, offers)))
+            to_settle, claimed = tx.run(together(record, self._claim_for(tx, offers)), commits=is_simple)
             return to_settle, claimed
         to_settle = tx.run(record)
         if has_suspect:
@@ -508,8 +530,6 @@ class Dispatcher:
                 search = self._due_timer.poll(tx)
             tx.run(together(correct_schedules(tx, self._server), search))
         self._sweep_timer.schedule_next(began_at, self._heartbeat_at)
-        if self._lanes.pending:
-            self._signal.set()
 
     def _search_table(self, tx: TaskTransaction) -> Queries[None]:
         """Find all work without relying on notices. The first round trip only reads, and usually is the only one."""

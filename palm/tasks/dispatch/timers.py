@@ -39,6 +39,11 @@ class DueTimer:
         """The time before which all delayed tasks have been made ready, or are known to `_snoozes`."""
         self._snoozes = Snoozes(server, lanes)
 
+    @property
+    def has_snoozed_tasks(self) -> bool:
+        """Whether `queue_snoozed` has anything to look at."""
+        return self._snoozes.are_waiting
+
     def on_delayed(self, due_at: float) -> None:
         self.due_at = min(self.due_at, due_at)
         self._since = min(self._since, due_at)
