@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from math import inf
 from typing import Hashable, Sequence
 
@@ -31,11 +32,14 @@ class SmallFiles:
         self._ranges = {file_range.file: file_range for file_range in request.split.ranges}
         max_bytes = small_file_bytes(selects_columns="select" in request.options)
         self._read_ahead = ReadAhead(location, list(map(_listed_file, request.split.ranges)), self._fetch, max_bytes)
-        self._taken: list[FileInfo] = []
+        self._taken = deque[FileInfo]()
         self._began_at = 0.0
 
     def take(self, index: int, max_files: int | None) -> Download[FileInfo] | None:
-        """Give the location the content of the range with this index. Returns None if it has not been downloaded."""
+        """Give the location the content of the range with this index. Returns None if it has not been downloaded.
+
+        `max_files` comes from `BlockSize.max_files_ahead`.
+        """
         self._location.downloaded = {}
         if index == 0:
             self._began_at = time.monotonic()
@@ -45,6 +49,9 @@ class SmallFiles:
             return None
         file = taken.value
         self._taken.append(file)
+        # Only rows that still wait for the function can be left to the next turn.
+        while len(self._taken) > 2 * (max_files or 1):
+            self._discard(self._taken.popleft())
         blocks = self._cached_blocks(file)
         if blocks is None:  # other splits have needed the room
             return None
@@ -57,8 +64,11 @@ class SmallFiles:
         unfinished = {file_range.file for split in rest for file_range in split.ranges}
         for file in self._taken:
             if file.name not in unfinished:
-                self._worker.cache.discard(self._block_keys(file).values())
-                self._downloaded_at.pop(self._key_of(file), None)
+                self._discard(file)
+
+    def _discard(self, file: FileInfo) -> None:
+        self._worker.cache.discard(self._block_keys(file).values())
+        self._downloaded_at.pop(self._key_of(file), None)
 
     def _estimate_reachable_files(self, done_files: int) -> int:
         """Return how many more files this turn has time for. Another worker may get the later ones."""
