@@ -116,7 +116,7 @@ def claim(url: str) -> list[str]:
     """Claim the ready tasks of `search.index`, as a dispatcher does."""
     with closing(open_journal(url)) as journal, task_transaction(journal, "palm") as tx:
         lane = Lane(queue_for("search.index", 0).key)
-        return [one.id for one in Claims("palm", "search", "worker").claim(tx, lane, 0, 10)[0]]
+        return [one.id for one in tx.run(Claims("palm", "search", "worker").claim(tx, lane, 0, 10))[0]]
 
 
 def enqueue(client: palm.Client, **options) -> str:

@@ -227,7 +227,7 @@ class Claims:
             claims = yield from self.claim_locked(tx, lane, first_column(fitting))
         else:
             to_claim = self.select_ready(tx, _TO_CLAIM, lane, first, count, where, *values)
-            ready, started = yield from self._select_and_start(tx, to_claim)
+            ready, started = yield from self._select_and_start(tx, to_claim, count)
             fitting = within_window(ready)
             claims = self._on_started(tx, lane, fitting, started)
         return claims, len(ready) >= count or len(fitting) < len(ready)
@@ -241,7 +241,7 @@ class Claims:
         )
         return self._on_started(tx, lane, ready, started)
 
-    def _select_and_start(self, tx: TaskTransaction, to_claim: Statement) -> Queries[list[list[Row]]]:
+    def _select_and_start(self, tx: TaskTransaction, to_claim: Statement, count: int) -> Queries[list[list[Row]]]:
         """Run a query for the columns `_TO_CLAIM`, and in the same round trip start the tasks that are `within_window`.
         Returns the query's rows, and the columns `_STARTED`.
         """
@@ -249,7 +249,9 @@ class Claims:
         source = f"({select})" if tx.dialect == "sqlite" else "ready"
         offsets = f"SELECT number, SUM(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS earlier_bytes FROM {source}"
         fitting = f"SELECT number FROM ({offsets}) AS offsets WHERE earlier_bytes < {WINDOW_BYTES}"
-        start = f"{_START} WHERE number {tx.is_among(fitting)} RETURNING {_STARTED}"
+        # A single task always fits, which saves SQLite several temporary tables.
+        is_fitting = f"= (SELECT number FROM {source})" if count == 1 else tx.is_among(fitting)
+        start = f"{_START} WHERE number {is_fitting} RETURNING {_STARTED}"
         if tx.dialect == "sqlite":  # it has one writer, so repeating the query finds the same rows
             return (yield [to_claim, (start, [*self._start_values(tx), *values])])
         # A join of the two would take quadratic time if the planner expects few rows.
