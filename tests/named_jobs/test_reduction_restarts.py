@@ -7,7 +7,7 @@ from palm.testing import Simulation, explore
 from tests.named_jobs.test_reductions import BROKEN, Words
 
 
-@explore(faults=["kill"], pairs=False, budget_s=4)
+@explore(faults=["kill"], pairs=False, budget_s=10)  # kills in the journal come after all other runs
 def test_each_key_is_written_once_wherever_the_client_is_killed(sim: Simulation) -> None:
     sim.serve(Words, name="words")
     client, path, lines = sim.client(), sim.folder / "counts.csv", ["a b", "a", "b c"]
