@@ -249,7 +249,9 @@ def overlap_jobs(process: Process, folder: Folder, rng: Random) -> None:
         seen |= (rows := folder.rows())
         assert seen - rows <= deletable
         if folder.url.startswith(ROOT):
-            half_moved |= rows & folder.hidden_rows()
+            copied = rows & folder.hidden_rows()
+            assert all(len(copied & job.rows.keys()) <= 1 for job in jobs), "more copies than requests at once"
+            half_moved |= copied
     written = {number: day for job in jobs for number, day in job.rows.items()}
     # Limit in docs/nightly-jobs.md: "If a nightly run has crashed, complete it before you correct a day, because it
     # would write its last rows again on top of the correction."

@@ -17,6 +17,7 @@ import pytest
 import palm
 from palm import ConnectorError, Files
 from palm.connectors.files.storage import s3_requests, upload_buffer
+from palm.connectors.files.storage.concurrency import MAX_REQUESTS
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.many_files import find_missing, remove_all, rename_all
 from palm.direct.worker.attempt_files import AttemptFiles, NewFile
@@ -159,6 +160,26 @@ def test_object_appears_whole_or_not_at_all(store, location, monkeypatch, suffix
     assert list(store.objects) == [f"shop/out/{name}"]
 
 
+@pytest.mark.parametrize(("fault", "max_repeated"), [(ConnectionLost, 0), (SystemExit, MAX_REQUESTS)])
+def test_only_a_crash_publishes_files_again_and_only_one_batch(store, location, fault, max_repeated):
+    names = {f".hidden/{number}": str(number) for number in range(100)}
+    for name in names:
+        store.put(f"out/{name}", b"")
+
+    def interrupt(request):
+        if request.name == "out/80":
+            raise fault
+
+    store.on_request = interrupt
+    with pytest.raises(fault):
+        rename_all(location, names)
+    consumed = {path: store.objects.pop(path) for path in list(store.objects) if "/." not in path}
+    store.on_request = lambda request: None
+    rename_all(location, names)
+    assert len(consumed.keys() | store.objects.keys()) == len(names)
+    assert len(consumed.keys() & store.objects.keys()) <= max_repeated
+
+
 def test_worker_removes_its_uploads_if_the_job_has_ended_meanwhile(store, location):
     store.put("out/.hidden/opened", b"")
     files = AttemptFiles(location, ".hidden")
@@ -253,7 +274,7 @@ def test_replacement_takes_a_copy_for_each_file_and_a_read_if_partitions_stay(la
     counts = Counter(request.operation for request in lake.requests_of_client())
     assert counts["copy"] == FILES + 1
     assert counts["read"] == kept_days * (FILES + 1)
-    assert counts["delete"] == 4
+    assert counts["delete"] == 3 + FILES // MAX_REQUESTS
     assert counts["list"] <= 12
     assert counts["head"] <= 8 + counts["read"]  # unlike s3fs, this store shows no ETag with a download
 

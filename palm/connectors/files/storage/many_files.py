@@ -36,9 +36,25 @@ def rename_all(location: Location, names: Mapping[str, str]) -> list[str]:
 
 def _move_objects(location: Location, names: Mapping[str, str]) -> dict[str, OSError]:
     errors: dict[str, OSError] = {}
-    for batch in _batches_of(list(names)):  # a crash repeats only the copies of one batch
-        errors |= _try_each(location, lambda old: _copy_object(location, old, names[old]), batch)
-        remove_all(location, [old for old in batch if old not in errors])
+    # After a crash, the next run repeats the copies of one batch, even if a consumer has taken those files away.
+    for batch in _batches_of(list(names), location.max_requests):
+        errors |= _move_batch(location, {old: names[old] for old in batch})
+    return errors
+
+
+def _move_batch(location: Location, names: Mapping[str, str]) -> dict[str, OSError]:
+    copied: list[str] = []
+
+    def copy(old: str) -> None:
+        _copy_object(location, old, names[old])
+        copied.append(old)
+
+    try:
+        errors = _try_each(location, copy, list(names))
+    except Exception:  # re-raised, but the next run must not publish the other files again
+        remove_all(location, copied)
+        raise
+    remove_all(location, copied)
     return errors
 
 
@@ -58,7 +74,8 @@ def remove_all(location: Location, names: Sequence[str]) -> None:
         with suppress(FileNotFoundError):
             location.fs.rm_file(location.root + name)
 
-    for batch in _batches_of(names):  # in turn, because S3 throttles at a few thousand deleted keys a second
+    # In turn, because S3 throttles at a few thousand deleted keys a second.
+    for batch in _batches_of(names, s3_requests.MAX_KEYS):
         left = _remove_in_bulk(location, batch)
         _raise_unless_missing(location, _try_each(location, remove, left))
     _sync_directories_of(location, names)
@@ -75,8 +92,7 @@ def _remove_in_bulk(location: Location, names: Sequence[str]) -> Sequence[str]:
     return [path.removeprefix(location.root) for path in left]
 
 
-def _batches_of(names: Sequence[str]) -> list[Sequence[str]]:
-    size = s3_requests.MAX_KEYS
+def _batches_of(names: Sequence[str], size: int) -> list[Sequence[str]]:
     return [names[start : start + size] for start in range(0, len(names), size)]
 
 
