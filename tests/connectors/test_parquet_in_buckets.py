@@ -122,6 +122,34 @@ def test_source_gives_no_rows_of_two_versions(store, monkeypatch):
         read(files, position)
 
 
+def test_version_aware_source_finishes_the_version_that_it_has_opened(store, monkeypatch):
+    monkeypatch.setattr(column_file, "MAX_FETCH_BYTES", 2 * MIB)
+    store.put(NAME, numbers(3, 400_000, groups=8))
+    files = Files(f"{ROOT}/in/*", chunk=50_000, storage_options={"version_aware": True})
+    batch = files.read(None)
+    store.put(NAME, numbers(3, 1))
+    chunks = [*batch.payloads, *read(files, batch.position)[0]]
+    assert sum(pq.read_metadata(io.BytesIO(chunk)).num_rows for chunk in chunks) == 400_000
+
+
+@pytest.mark.parametrize("select", [None, ["b", "a"]])
+def test_damaged_footer_does_not_abort_the_process(store, select):
+    content = as_parquet(pa.table({"a": [1, None], "b": [["x"], []]}), store_schema=False, row_group_size=1)
+    location = Location(f"{ROOT}/in/*", {})
+    errors = 0
+    for offset in range(-8 - pq.read_metadata(io.BytesIO(content)).serialized_size, -8):
+        damaged = bytearray(content)
+        damaged[offset] ^= 2
+        store.put(NAME, bytes(damaged))
+        try:
+            file = ParquetFile(column_file.open_columns(location, "a.parquet", 0), select, ())
+            file.max_row_bytes()
+            list(file.batches(range(2), 2))
+        except (OSError, ValueError, pa.ArrowException, palm.BadRequest):
+            errors += 1
+    assert errors
+
+
 @random_examples(25)
 def test_any_read_returns_the_bytes_of_the_object_whatever_was_announced(seed):
     """The chunks may overlap or lie outside the file, the cache may be too small, and a request may fail."""

@@ -165,6 +165,8 @@ def object_store() -> Iterator[Store]:
 
     class Download(AbstractBufferedFile):
         def _fetch_range(self, start, end):
+            if self.version is not None:
+                return self.version[start:end]
             return self.fs.cat_file(self.path, start, end, if_match=self.details["ETag"])  # as s3fs does
 
     class Filesystem(AbstractFileSystem):
@@ -175,6 +177,7 @@ def object_store() -> Iterator[Store]:
         def __init__(self, **options):
             super().__init__(**options)
             self.key = options.get("key", store.key)
+            self.version_aware = options.get("version_aware", False)
 
         def request(self, operation, path):
             if self.key not in (store.key, "client"):
@@ -229,7 +232,9 @@ def object_store() -> Iterator[Store]:
 
         def _open(self, path, mode="rb", cache_type="readahead", **options):
             file_class = Download if mode == "rb" else Upload
-            return file_class(self, path, mode, block_size=50 << 20, cache_type=cache_type)  # as in s3fs
+            file = file_class(self, path, mode, block_size=50 << 20, cache_type=cache_type)  # as in s3fs
+            file.version = store.objects.get(path) if self.version_aware else None
+            return file
 
         def cp_file(self, old, new, **options):
             self.info(old)

@@ -6,6 +6,7 @@ Import this module only after `import_pyarrow` has succeeded.
 from __future__ import annotations
 
 import io
+import sys
 from collections import Counter
 from difflib import get_close_matches
 from functools import cached_property, partial
@@ -17,11 +18,6 @@ import pyarrow.parquet
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.connectors.files.storage.column_plan import STRIPE_BYTES, ColumnChunk
 from palm.errors import BadRequest
-
-_TAIL_BYTES = 1 << 16
-"""The end of a file that pyarrow reads first. Reading the same bytes again takes no request."""
-_SIGNATURE_BYTES = 28
-"""The nonce and tag that follow the footer of a file with encrypted columns."""
 
 _open = partial(pyarrow.parquet.ParquetFile, pre_buffer=False, buffer_size=STRIPE_BYTES)
 
@@ -77,23 +73,37 @@ class ParquetFile:
 
     def _size_of(self, group: int) -> int:
         metadata = self._metadata.row_group(group)
-        if self._names is None or self._has_encrypted_columns:
+        if self._names == []:  # only the columns of folders
+            return 0
+        if self._names is None or not self._has_valid_metadata(group):
             return int(metadata.total_byte_size)
         return sum(metadata.column(leaf).total_uncompressed_size for leaf in self._leaves)
 
+    def _has_valid_metadata(self, group: int) -> bool:
+        """Whether it is safe to ask for the metadata of a row group's selected columns.
+
+        pyarrow aborts the process if that metadata is damaged or encrypted. Its reader raises an exception instead,
+        before it reads the first page.
+        """
+        try:
+            next(self._without_pages.iter_batches(1, [group], self._names, use_threads=False), None)
+        except _PageRequested:
+            return True
+        except (OSError, pyarrow.ArrowException):  # reported when the row group is read
+            pass
+        return False
+
     @cached_property
-    def _has_encrypted_columns(self) -> bool:
-        """pyarrow aborts the process if it is asked for the metadata of such a column."""
-        self._file.seek(max(0, self._file.seek(0, io.SEEK_END) - _TAIL_BYTES))
-        footer_bytes = int.from_bytes(self._file.read()[-8:-4], "little")
-        return bool(footer_bytes == self._metadata.serialized_size + _SIGNATURE_BYTES)
+    def _without_pages(self) -> Any:
+        return _open(_FileWithoutPages(), metadata=self._metadata, buffer_size=1)
 
     def _announce(self, leaves: Sequence[int], wanted: range) -> None:
-        if not isinstance(self._file, ColumnFile) or self._has_encrypted_columns:
+        if not isinstance(self._file, ColumnFile):
             return
         chunks = []
         for group, rows in enumerate(self.row_groups):
-            if rows and rows.stop > wanted.start and rows.start < wanted.stop:
+            is_wanted = bool(rows) and rows.stop > wanted.start and rows.start < wanted.stop
+            if is_wanted and self._has_valid_metadata(group):
                 metadata = self._metadata.row_group(group)
                 chunks += [_chunk_of(metadata.column(leaf), rows) for leaf in leaves]
         self._file.expect(chunks, wanted)
@@ -127,6 +137,23 @@ class ParquetFile:
             )
         if overflows:
             self._parquet = in_us
+
+
+class _PageRequested(Exception):
+    pass
+
+
+class _FileWithoutPages(io.IOBase):
+    """A file that is large enough for any footer, and cannot be read."""
+
+    def readable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return sys.maxsize
+
+    def read(self, size: int = -1) -> bytes:
+        raise _PageRequested
 
 
 def _stored_columns(select: Sequence[str], in_file: Sequence[str], in_folders: Collection[str]) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import inf
 from typing import Sequence
 
@@ -57,6 +57,8 @@ class ColumnFile(io.IOBase):
         self._size = file.info.size or 0
         self._may_stop_early = may_stop_early
         self._position = 0
+        self._pinned = open_version(location, file.info) if getattr(location.fs, "version_aware", False) else None
+        """With that storage option, an open file can still be read after its object has been replaced."""
         self.expect([], range(0))
 
     def expect(self, chunks: Sequence[ColumnChunk], rows: range) -> None:
@@ -139,7 +141,7 @@ class ColumnFile(io.IOBase):
         """Use the filesystem's own file, which repeats a response that breaks off. Returns the first block."""
         start, stop = blocks[0].start, blocks[-1].stop
         try:
-            with open_version(self._location, self._info) as file:
+            with nullcontext(self._pinned) if self._pinned else open_version(self._location, self._info) as file:
                 file.seek(start)
                 content = bytes(file.read(stop - start))
         except (OSError, MemoryError):
