@@ -12,7 +12,7 @@ import psycopg
 import psycopg2.pool
 import psycopg_pool
 import pytest
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from palm import RegisteredServer, function
@@ -214,3 +214,14 @@ def test_an_engine_made_in_one_simulation_works_in_the_next():
             add = add or with_engine("psycopg", url)
             run(sim, add)
             assert query(sim, BALANCE) == 1
+
+
+def test_a_listener_added_to_an_earlier_engine_applies_to_servers():
+    with Simulation() as sim:
+        add = with_engine("psycopg", sim.postgres(setup=create_accounts))
+    connections = []
+    with Simulation() as sim:
+        sim.postgres(setup=create_accounts)
+        event.listen(add.engine, "connect", lambda connection, record: connections.append(connection))
+        run(sim, add)
+        assert len(connections) == add.engine.pool.checkedin() == 1

@@ -19,34 +19,31 @@ from palm.sim.user_code.processes.forking import engine_class
 
 
 def separate_engine_pools(redirects: Redirects, patches: Patches) -> None:
-    """Give each simulated process a new pool for each SQLAlchemy engine that is redirected, or was made for the
-    database of an earlier simulation.
+    """Give each simulated process a new pool for each SQLAlchemy engine that is redirected.
 
-    The engine's own pool stays untouched, and is back in use when `patches` are restored.
+    That engine's own pool stays untouched, and is back in use when `patches` are restored. An engine that was made for
+    the database of an earlier simulation gets one new pool instead, as if it had been disposed of.
     """
     pools: dict[tuple[object, object], Any] = {}
-    new_engines: WeakSet[object] = WeakSet()
-
-    def needs_new_pool(engine: Any) -> bool:
-        if engine.dialect.name != "postgresql":
-            return False
-        url = engine.url
-        if url.port == redirects.server.port:
-            return engine not in new_engines
-        return redirects.is_off_limits(destination_of({"host": url.host, "port": url.port, **url.query}))
+    new_pools: WeakSet[object] = WeakSet()
 
     def get_pool(engine: Any) -> Any:
-        key = engine, _caller()
+        original = vars(engine)["pool"]
+        if engine.dialect.name != "postgresql":
+            return original
+        url, key = engine.url, (engine, _caller())
+        if url.port == redirects.server.port:
+            if original not in new_pools:
+                set_pool(engine, original.recreate())
+            return vars(engine)["pool"]
         if key not in pools:
-            original = vars(engine)["pool"]
-            if not needs_new_pool(engine):
+            if not redirects.is_off_limits(destination_of({"host": url.host, "port": url.port, **url.query})):
                 return original
             pools[key] = original.recreate()
         return pools[key]
 
     def set_pool(engine: Any, pool: Any) -> None:
-        if "pool" not in vars(engine):
-            new_engines.add(engine)
+        new_pools.add(pool)
         key = engine, _caller()
         if key in pools:
             pools[key] = pool
