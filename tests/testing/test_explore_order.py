@@ -217,3 +217,30 @@ def test_later_runs_get_the_same_journal_without_migrating_it(options, monkeypat
     migrated = catalog()
     monkeypatch.delattr(schema, "migrate")
     assert catalog() == migrated
+
+
+AUDIT_DDL = """
+CREATE TABLE audit (tag text);
+CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audit VALUES (tg_tag); END';
+CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()
+"""
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["SELECT 1", "ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC", AUDIT_DDL],
+    ids=["plain", "default-privileges", "event-trigger"],
+)
+def test_journal_tables_are_found_by_name_only_after_their_first_use(script, monkeypatch):
+    find_tasks = "SELECT table_schema FROM information_schema.tables WHERE table_name = 'palm_tasks'"
+
+    def setup(url, script=script):
+        with psycopg.connect(url) as db:
+            db.execute(script)
+
+    for _ in range(2):
+        with Simulation() as sim, psycopg.connect(url := sim.postgres(setup=setup), autocommit=True) as db:
+            assert db.execute(find_tasks).fetchall() == []
+            monkeypatch.setenv("PALM_JOURNAL", url)
+            sim.client().enqueue("shop.charge", "a")
+            assert db.execute(find_tasks).fetchall() == [("public",)]

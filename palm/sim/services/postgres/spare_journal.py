@@ -1,7 +1,8 @@
 """Keeps an empty journal in a template database, so that not every run has to migrate one.
 
 The tables must appear only when the journal is first used, as they do in the first run: until then, a test may list or
-truncate all tables. So they wait in `information_schema`, which such code skips, and are moved from there.
+truncate all tables. So they wait in `information_schema`, which such code skips, and are moved from there. Their
+names have a prefix meanwhile, for code that looks a table up by its name alone.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from palm.journal import schema
 from palm.ports.journal import Row, Transaction
 from palm.sim.services.postgres.server import PostgresServer
 
-_FIND_SPARE = "SELECT 1 FROM pg_tables WHERE schemaname = 'information_schema' AND tablename = 'palm_schema'"
+_FIND_SPARE = "SELECT 1 FROM pg_tables WHERE schemaname = 'information_schema' AND tablename = 'spare_palm_schema'"
 
 # A moved table keeps its owner, and gets no default privileges.
 _FIND_USABLE_SPARE = (
@@ -21,10 +22,19 @@ _FIND_USABLE_SPARE = (
     "AND NOT EXISTS (SELECT FROM pg_default_acl)"
 )
 
+_RENAME_TO_SPARE = """DO $$
+DECLARE item RECORD;
+BEGIN
+    FOR item IN SELECT tablename FROM pg_tables WHERE schemaname = 'information_schema' AND tablename ~ '^palm_' LOOP
+        EXECUTE 'ALTER TABLE ' || item.tablename || ' RENAME TO spare_' || item.tablename;
+    END LOOP;
+END $$"""
+
 _MOVE_SPARE = """DO $$
 DECLARE item RECORD; target TEXT := quote_ident(current_schema()); spare OID := to_regnamespace('information_schema');
 BEGIN
-    FOR item IN SELECT oid FROM pg_class WHERE relnamespace = spare AND relkind = 'r' AND relname ~ '^palm_' LOOP
+    FOR item IN SELECT oid, relname FROM pg_class WHERE relnamespace = spare AND relname ~ '^spare_palm_' LOOP
+        EXECUTE 'ALTER TABLE ' || item.oid::REGCLASS || ' RENAME TO ' || substring(item.relname FROM 'palm_.*');
         EXECUTE 'ALTER TABLE ' || item.oid::REGCLASS || ' SET SCHEMA ' || target;
     END LOOP;
     FOR item IN SELECT oid, proconfig FROM pg_proc WHERE pronamespace = spare AND proname ~ '^palm_' LOOP
@@ -40,12 +50,15 @@ def use_spare_journal(tx: Transaction, server: PostgresServer) -> None:
     """If the database has no journal, move the spare one into place, or else leave one for the next run."""
     if tx.execute(schema.FIND_JOURNAL["postgresql"]):
         return
+    if tx.execute("SELECT 1 FROM pg_event_trigger"):  # the user's triggers would run for the spare tables
+        return
     if tx.execute(_FIND_USABLE_SPARE):
         tx.execute(_MOVE_SPARE)
     elif not tx.execute(_FIND_SPARE):
         script = _Script()
         script.execute("SET search_path = information_schema")
         schema.migrate(cast(Transaction, script), "postgresql", server.url, schema.MIGRATIONS)
+        script.execute(_RENAME_TO_SPARE)
         server.change_template(";\n".join(script.statements))
 
 
