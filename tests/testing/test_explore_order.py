@@ -212,7 +212,7 @@ def test_later_runs_get_the_same_journal_without_migrating_it(options, monkeypat
             assert not db.execute("SELECT * FROM pg_stat_user_tables").fetchall()
             monkeypatch.setenv("PALM_JOURNAL", url)
             sim.client().enqueue("shop.charge", "a")
-            return db.execute(CATALOG).fetchall()
+            return db.execute(CATALOG).fetchall(), sim.cluster.world.kernel.trace.hexdigest()
 
     migrated = catalog()
     monkeypatch.delattr(schema, "migrate")

@@ -10,12 +10,14 @@ from palm.journal.pool import PooledJournal
 from palm.journal.subscriptions import channel_id
 from palm.sim.database_journal import DatabaseJournal
 from palm.sim.journal import SimJournal
+from palm.sim.kernel import Trace
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.spare_journal import use_spare_journal
 from palm.sim.services.postgres.wire import Message, pop_message, startup_message
 from palm.sim.user_code.environment import outside_user_code
+from palm.sim.user_code.patching.patches import patched
 
 
 class Journals:
@@ -47,7 +49,9 @@ class Journals:
         return journal
 
     def _migrate(self, journal: PooledJournal) -> None:
-        with closing(journal):
+        kernel = self._database.kernel
+        # Only the first run migrates, and later runs with its seed must have the same trace.
+        with patched(kernel, "trace", Trace(kernel, None)), closing(journal):
             with contextmanager(journal._transact)(False) as tx:  # `transaction` would migrate first
                 use_spare_journal(tx, self._database.server)
             with journal.transaction(read_only=True):
