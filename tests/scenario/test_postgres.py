@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from palm.errors import ScenarioError
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.postgres_urls import parse_destination, replace_urls
-from palm.scenario.run.simulation import run
+from palm.scenario.run.simulation import RunFailed, run
 from palm.scenario.scenario import Scenario, load
 from tests.support.tools import require
 
@@ -174,6 +174,12 @@ def test_the_advice_for_a_missing_service_is_about_the_file(tmp_path, connect):
     changes = {DATABASE: 'db: {url: "redis://db"}', CHECK: "", "psycopg.connect(URL)": connect}
     [advice] = run(scenario(tmp_path, changes), 1).history.refused
     assert "`world.services`" in advice and "sim." not in advice
+
+
+def test_a_check_that_raises_does_not_hide_the_advice(tmp_path):
+    changes = {DATABASE: 'db: {url: "redis://db"}', "(history):": "(history):\n    raise OSError('no database')"}
+    with pytest.raises(RunFailed, match="no database.*`world.services`"):
+        run(scenario(tmp_path, {**changes, URL: f"postgresql:///shop?host={tmp_path}"}), 1)
 
 
 @given(

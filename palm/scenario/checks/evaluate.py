@@ -243,5 +243,8 @@ def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
     except AssertionError as error:
         problem = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything
-        raise HarnessError(f"check {function.class_name} raised {describe_error(error, function.file)}") from error
+        reason = f"check {function.class_name} raised {describe_error(error, function.file)}"
+        if history.refused:  # the check may need the same undeclared service
+            reason += f"; earlier in the run: {history.refused[0]}"
+        raise HarnessError(reason) from error
     return broken(f"{function.class_name}: {problem}") if problem else holds(f"{function.class_name}: passed")
