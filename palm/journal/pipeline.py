@@ -28,6 +28,11 @@ MAX_PREPARED = 300
 MAX_UNSENT_BYTES = 1 << 18
 """How much libpq gets before it must have sent it. It moves all unsent data for each statement that is added."""
 
+MAX_UNANSWERED = 32
+"""How many statements the server runs before it must send their answers. It would otherwise collect those of about 300,
+and a table with a slow trigger would look like a server that has frozen.
+"""
+
 _NOT_RUN = (ExecStatus.FATAL_ERROR, ExecStatus.PIPELINE_ABORTED)
 _OUTDATES_PLANS = re.compile(r"\b(ALTER|DROP|ROLLBACK)\b")
 
@@ -162,11 +167,13 @@ class Pipeline:
         pgconn = self._raw.pgconn
         pgconn.enter_pipeline_mode()
         unsent_bytes = 0
-        for command in commands:
+        for number, command in enumerate(commands, 1):
             if unsent_bytes > MAX_UNSENT_BYTES:
                 yield from self._flush()
                 unsent_bytes = 0
             self._send(command)
+            if number % MAX_UNANSWERED == 0:
+                pgconn.send_flush_request()
             unsent_bytes += len(command.text) + sum(map(len, filter(None, command.values)))
         pgconn.pipeline_sync()
         yield from self._flush()

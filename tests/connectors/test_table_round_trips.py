@@ -6,6 +6,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from itertools import count
 from random import Random
 from typing import Any, NamedTuple
@@ -14,8 +15,9 @@ import pytest
 
 from palm import Client, Table
 from palm.journal.pipeline import Pipeline
-from palm.journal.postgres import PostgresConnection
+from palm.journal.postgres import PostgresConnection, PostgresDatabase
 from palm.named_jobs import commit, outbox
+from palm.ports.journal import journal_timeout
 from tests.connectors.test_sql import Database
 from tests.support.cluster import Cluster
 
@@ -153,3 +155,12 @@ def test_updates_of_rows_with_an_identity_share_their_round_trips(shop: Shop) ->
     assert [failure.sequence for failure in run.failures()] == [99]
     assert shop.database("SELECT sum(n) FROM t") == [(ROWS - 1,)]
     assert sum(shop.costs) <= len(shop.costs) * LAYOUTS["keyed"].round_trips + MAX_ROUND_TRIPS_PER_REJECTION
+
+
+def test_slow_statements_in_one_batch_are_not_taken_for_a_frozen_server(postgres_url: str) -> None:
+    """Together they outlast the timeout, as the rows of a table with a slow trigger can."""
+    with closing(PostgresDatabase(postgres_url).connect()) as connection:
+        connection.execute("CREATE TEMPORARY TABLE slow (id int, pause text DEFAULT pg_sleep(0.012)::text)")
+        with journal_timeout(3):
+            connection.execute_batch([("INSERT INTO slow VALUES (?)", [id]) for id in range(290)])
+        assert connection.execute("SELECT count(*) FROM slow") == [(290,)]
