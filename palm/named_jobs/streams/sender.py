@@ -52,6 +52,9 @@ TARGET_BATCH_S = 1.0
 repeated.
 """
 
+MIN_SPEEDUP = 1.5
+"""How much faster than the smallest batch a larger one must be, if some of its events fail, for batches to grow."""
+
 IDLE_CHECK_INTERVAL_S = 0.1
 RESET_CHECK_INTERVAL_S = 2.0
 OVERDUE_IDLE_S = 60.0
@@ -69,6 +72,8 @@ class BatchSize:
     def __init__(self) -> None:
         self.limit = MIN_BATCH
         self._fastest_s = inf
+        self._base_rate = 0.0
+        """The successes per second in the latest of the smallest batches, if the concurrency is unknown."""
 
     @property
     def patience_s(self) -> float:
@@ -79,12 +84,15 @@ class BatchSize:
     def _target_s(self) -> float:
         return max(TARGET_BATCH_S, 2 * self._fastest_s)
 
-    def record(self, count: int, seconds: float, size_bytes: int, concurrency: int | None = 0) -> None:
+    def record(self, count: int, seconds: float, size_bytes: int, concurrency: int | None = 0, failed: int = 0) -> None:
         """Size the next batch by this one. It falls below `concurrency` only to save memory.
 
         If the concurrency is None, which means unknown, only the durations can show how large a batch should be.
         """
+        succeeded = max(0, count - failed)
+        rate = succeeded / max(seconds, 1e-6)
         if concurrency is None and count <= MIN_BATCH:
+            self._base_rate = rate
             if seconds > self._target_s:
                 self.limit = MIN_BATCH
             # Forget earlier speeds. Compared with them, no batch could grow again once a service has slowed down.
@@ -99,6 +107,11 @@ class BatchSize:
             wanted = max(wanted, self.limit)
         lowest = min(concurrency or 0, int(count * memory_headroom))
         self.limit = min(MAX_BATCH, max(MIN_BATCH, lowest, wanted))
+        is_saturated = count >= 2 * MIN_BATCH and rate < MIN_SPEEDUP * self._base_rate
+        if concurrency is None and failed and is_saturated:
+            # If calls time out while they wait for a pool, no batch takes longer than this, however large it is.
+            self._fastest_s = min(self._fastest_s, seconds / 2)
+            self.limit = max(MIN_BATCH, min(self.limit, succeeded))
 
     def record_postponed(self, count: int, stage_s: float, concurrency: int | None) -> None:
         """Size the next batch after `count` events of this one were postponed by a stage that took `stage_s`."""
@@ -271,7 +284,7 @@ class StreamSender:
             self._waiting = unfinished + self._waiting
             size.record_postponed(len(unfinished), max(changes.seconds_by_stage.values()), concurrency)
         else:
-            size.record(len(sequences), self._timer.stop(), changes.size_bytes, concurrency)
+            size.record(len(sequences), self._timer.stop(), changes.size_bytes, concurrency, len(errors))
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -300,7 +313,7 @@ class StreamSender:
             stage.has_closed_windows = True
             size.record_postponed(postponed_count, max(changes.seconds_by_stage.values()), concurrency)
         else:
-            size.record(len(rows), self._timer.stop(), changes.size_bytes, concurrency)
+            size.record(len(rows), self._timer.stop(), changes.size_bytes, concurrency, len(failed))
 
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
@@ -335,9 +348,10 @@ class StreamSender:
             changes.seconds_by_stage[stage.index] = self._timer.work_s()
             if changes.writes:
                 step_count = max(changes.step_count, len(events))
-                self._record((), *self._pass_through({stage.index + 1: events}, changes), {}, changes)
+                results, failed = self._pass_through({stage.index + 1: events}, changes)
+                self._record((), results, failed, {}, changes)
                 concurrency = self._concurrency.of_slowest_stage(changes)
-                size.record(step_count, self._timer.stop(), changes.size_bytes, concurrency)
+                size.record(step_count, self._timer.stop(), changes.size_bytes, concurrency, len(failed))
 
     def _retry_steps(self) -> None:
         """Resume the failures that have no message, because they have come out of a timed stage."""

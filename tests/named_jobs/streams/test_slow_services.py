@@ -37,12 +37,13 @@ class Service:
 class PooledService:
     """Has five connections, and gives up after waiting five seconds for one."""
 
-    def __init__(self) -> None:
+    def __init__(self, query_s: float = 0.2) -> None:
+        self._query_s = query_s
         self._pool = asyncio.Semaphore(5)
 
     async def call(self) -> None:
         await asyncio.wait_for(self._pool.acquire(), 5)
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(self._query_s)
         self._pool.release()
 
 
@@ -118,6 +119,23 @@ def test_function_that_declares_no_concurrency_is_not_flooded(kind) -> None:
         sim.serve(server_of("stateless", Service(FAST_S, 1), concurrency=200), name="wide")
         run = sim.client().run("job", range(320), ["quick.update", "wide.update", "pooled.update"])
         assert run.ledger.delivered == 320 and not list(run.stream.failed_events())
+
+
+@pytest.mark.parametrize("kind", ["keyed", "timed", "stateless"])
+def test_timeouts_of_a_pool_do_not_make_batches_grow(kind) -> None:
+    """Only the first batch that is too large has failures."""
+    with simulate(server_of(kind, PooledService(0.9)), name="pooled") as sim:
+        sim.serve(Quick, name="quick")
+        run = sim.client().run("job", range(200), ["quick.update", "pooled.update"])
+        assert len(list(run.stream.failed_events())) < 16
+
+
+@pytest.mark.parametrize("failing_share", [0.1, 0.5, 0.75, 1])
+def test_batches_grow_despite_failures_that_their_size_does_not_cause(failing_share) -> None:
+    size = BatchSize()
+    for _ in range(4):
+        size.record(size.limit, 2, 1600, None, failed=round(failing_share * size.limit))
+    assert size.limit == 256
 
 
 def test_function_with_a_rate_limit_keeps_committing() -> None:
