@@ -126,7 +126,7 @@ class DjangoJournal:
                 # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
                 stack.enter_context(transaction.atomic(self._alias, savepoint=False))
             if is_own:
-                if not self._connection.features.uses_server_side_binding:  # which takes one statement at a time
+                if self._binds_on_client():
                     stack.enter_context(self._deferring())
                 for sql in _BEGIN_READING if read_only else _BEGIN_WRITING:
                     self.defer(sql)
@@ -143,6 +143,11 @@ class DjangoJournal:
                 self.execute(*self._deferred.pop())
         finally:
             self._deferred = None
+
+    def _binds_on_client(self) -> bool:
+        """Whether a query may have several statements. `server_side_binding` or a `cursor_factory` can prevent that."""
+        with self._connection.cursor() as cursor:
+            return hasattr(cursor, "mogrify")
 
     @property
     def _is_psycopg3(self) -> bool:
@@ -170,16 +175,7 @@ class DjangoJournal:
     # -- Transaction --------------------------------------------------------------------------------------------------
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
-        return self._send([(sql, parameters)])[0]
-
-    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
-        if statements and self._deferred is not None and self._is_psycopg3:  # psycopg2 returns only the last result
-            return self._send(statements)
-        return [self.execute(*statement) for statement in statements]
-
-    def _send(self, queries: Sequence[Statement]) -> list[list[Row]]:
-        """Send the deferred statements and the queries in one request, and return the rows of each query."""
-        statements = [*(self._deferred or ()), *queries]
+        statements = [*(self._deferred or ()), (sql, parameters)]
         if self._deferred:
             self._deferred.clear()
         with self._connection.cursor() as cursor:
@@ -190,10 +186,13 @@ class DjangoJournal:
                     remedy = f"run `manage.py migrate --database {self._alias}` to create or upgrade PALM's tables"
                     error.args = (f"{remedy}: {error}",)
                 raise
-            results = [_fetch_rows(cursor)]
-            while len(results) < len(statements) and self._is_psycopg3 and cursor.nextset():
-                results.append(_fetch_rows(cursor))
-        return results[-len(queries) :]
+            while self._is_psycopg3 and cursor.nextset():  # skip the results of the deferred statements
+                pass
+            return _fetch_rows(cursor)
+
+    def execute_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
+        """Send a request for each. psycopg2 keeps only a request's last result, and so may an `execute_wrapper`."""
+        return [self.execute(*statement) for statement in statements]
 
     def commit_batch(self, statements: Sequence[Statement]) -> list[list[Row]]:
         return self.execute_batch(statements)

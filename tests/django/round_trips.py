@@ -69,8 +69,28 @@ def check_deferred_statements_end_with_their_transaction() -> None:
     assert journal.execute("SELECT id FROM notes ORDER BY id") == [(5,), (6,)]
 
 
+def check_wrapper_that_prepends_a_statement() -> None:
+    def audit(execute, sql, parameters, many, context):
+        execute(f"SET LOCAL audit.author = 'ada'; {sql}", parameters, many, context)
+        while context["cursor"].nextset():
+            pass
+
+    with connection.execute_wrapper(audit):
+        child = send.using(after=[send.enqueue(TEXT)]).enqueue(TEXT)
+        assert send.get_result(child.id).args == [TEXT]
+
+
+def check_cursor_factory_that_binds_on_the_server() -> None:
+    connection.close()
+    connection.settings_dict["OPTIONS"]["cursor_factory"] = connection.Database.Cursor
+    assert send.get_result(send.enqueue(TEXT).id).args == [TEXT]
+
+
 assert connection.Database.__name__ == driver
 journal = DjangoJournal("default")
 journal.migrate()
 check_counts()
 check_deferred_statements_end_with_their_transaction()
+if driver == "psycopg":
+    check_wrapper_that_prepends_a_statement()
+    check_cursor_factory_that_binds_on_the_server()
