@@ -10,7 +10,6 @@ from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
 from django.db.transaction import TransactionManagementError
 
-from palm.django import liveness
 from palm.runtime.user_code.middleware import ServerCall, middleware
 from palm.server.servers import RegisteredServer
 
@@ -32,7 +31,7 @@ class Server(RegisteredServer):
         reset_queries()
         close_old_connections()
         for connection in connections.all(initialized_only=True):
-            if connection.connection is not None and not liveness.is_usable(connection):
+            if connection.connection is not None and not connection.is_usable():
                 connection.close()  # the server dropped it while it was idle
         check_pools()
         try:
@@ -47,7 +46,7 @@ def check_pools() -> None:
     for alias, database in connections.settings.items():
         pool: Any = getattr(connections[alias], "pool", None) if database["OPTIONS"].get("pool") else None
         if hasattr(pool, "check") and not pool.closed:
-            liveness.check_pool(pool)
+            pool.check()
 
 
 @contextmanager

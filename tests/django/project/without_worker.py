@@ -24,7 +24,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 import palm.django
-from palm.django import liveness, progress, statements
+from palm.django import progress, statements
 from palm.django.backend import palm_backends, queues_of, schedule_of
 from palm.django.connections import journal_url
 from palm.django.listing import STATE_OF, read_page
@@ -205,10 +205,9 @@ def test_function_never_gets_a_dropped_connection_from_the_pool(monkeypatch):
         pool.open(wait=True)
         pings, ping = [], pool.check_connection
         monkeypatch.setattr(type(pool), "check_connection", staticmethod(lambda raw: pings.append(ping(raw))))
-        monkeypatch.setattr(liveness, "PING_INTERVAL_S", 3600)
-        for _ in range(5):
+        for _ in range(2):
             palm.django.server.check_pools()
-        assert len(pings) == 3, "a connection that has just answered costs no round trip"
+        assert len(pings) == 6, "only a ping finds a connection that a failover has dropped since the last message"
         sql = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'pooled'"
         connection.cursor().execute(sql)
         palm.django.server.check_pools()
