@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm.journal.urls import open_journal
+from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.outcomes import Finished
 from palm.tasks.dispatch.sweep_timer import SweepTimer
 from palm.tasks.django_candidates import SPARE_TASKS, Candidates
@@ -131,3 +132,30 @@ def test_django_workers_lock_the_next_tasks_past_those_that_others_have_locked(p
         for held in (3, SPARE_TASKS) if by_turn else (3, 2 * SPARE_TASKS + 20):
             with dispatcher.transaction() as first, dispatcher.transaction() as second:
                 assert lock(first, held) + lock(second, 4) == wanted[: held + 4]
+
+
+@pytest.mark.parametrize("tasks", [1, 3])
+def test_large_results_begin_their_request_so_that_the_idle_timeout_covers_them(postgres_url: str, tasks: int) -> None:
+    with palm.Client(journal=postgres_url) as client:
+        client.enqueue_many("mail.send", range(8 * tasks))
+    with counting_round_trips(postgres_url) as trips, closing(open_journal(trips.url)) as journal:
+        dispatcher = TableDispatcher(journal, "palm", "mail", "one")
+        dispatcher.beat()
+        dispatcher.work()
+        for _ in range(8):  # enough for the statements to be prepared
+            with dispatcher.transaction() as tx:
+                claims = tx.run(dispatcher.lanes.claim(tx, *dispatcher.lanes.pending, tasks))
+            outcomes = [Finished(claim, [bytes(100_000)], "-", 1, False) for claim in claims]
+            with dispatcher.transaction() as tx:
+                tx.run(dispatcher.claims.record(tx, outcomes, str), commits=True)
+        first_message_bytes = int.from_bytes(trips.requests[-1][1:5], "big")
+        assert first_message_bytes > tasks * 100_000
+
+
+def test_time_to_connect_does_not_count_as_a_round_trip() -> None:
+    """It would lengthen the reservations, for which calls wait when a near journal stalls."""
+    lease = Lease("mail")
+    lease.renew(0, 500_000_000)
+    assert lease.round_trip_ns == 0
+    lease.renew(2_000_000_000, 2_002_000_000)
+    assert lease.round_trip_ns == 1_000_000

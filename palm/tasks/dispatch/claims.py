@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from itertools import accumulate
 from math import inf
+from operator import length_hint
 from typing import Callable, Collection, Iterable, Sequence
 
 import msgspec
@@ -39,6 +40,9 @@ MAX_SHARED_CRASHES = 10
 """The limit for a task whose dispatcher has died while it ran other tasks too, any of which may be the cause."""
 
 MAX_JOINED_RESULTS_BYTES = 1 << 20
+
+LARGE_UPLOAD_BYTES = 1 << 14
+"""About as much as TCP sends before it waits for an acknowledgement."""
 
 MAX_COMPARED_TASKS = 100
 """How many of a lane's first ready tasks a snoozed one is compared with, so that a backlog does not add to the cost."""
@@ -381,6 +385,7 @@ class Claims:
                 rows = [(*shared, *result) for result in results]
                 _update(tx, f"{_DONE}, result = ? WHERE {_IS_CURRENT}", rows)
             else:
+                _prepare_upload(tx, total_bytes)
                 self._store_joined_results(tx, shared, results)
 
     def _store_joined_results(self, tx: TaskTransaction, shared: Sequence[object], results: Sequence[_Result]) -> None:
@@ -606,8 +611,20 @@ def _lane_clauses(lane: Lane) -> tuple[str, str]:
 
 def _update(tx: TaskTransaction, changes: str, rows: Sequence[Sequence[object]]) -> None:
     sql = f"UPDATE palm_tasks SET {changes}"
+    if rows:
+        _prepare_upload(tx, sum(map(length_hint, rows[0])))
     for row in rows:
         tx.raw.defer(sql, row)
+
+
+def _prepare_upload(tx: TaskTransaction, size: int) -> None:
+    """Make a large statement the first of its request, by sending the deferred ones now.
+
+    PostgreSQL's idle timeout covers only a request's first message. If this process froze or lost its network during a
+    later one, the tasks that it has locked could not be taken over.
+    """
+    if size > LARGE_UPLOAD_BYTES and tx.dialect == "postgresql":
+        tx.execute("SELECT 1")
 
 
 def within_window(ready: Sequence[Row]) -> Sequence[Row]:

@@ -31,7 +31,9 @@ class Lease:
     @property
     def round_trip_ns(self) -> int:
         """The time of one round trip to the journal, from the quickest of the last heartbeats."""
-        return min(self._heartbeats_ns, default=0) // HEARTBEAT_ROUND_TRIPS
+        if len(self._heartbeats_ns) < 2:  # the first one includes connecting
+            return 0
+        return min(self._heartbeats_ns) // HEARTBEAT_ROUND_TRIPS
 
     def renew(self, began: int, now: int) -> None:
         """Record a heartbeat. The lease counts from its beginning, because its reply may arrive after a takeover."""
