@@ -56,10 +56,7 @@ def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
             value = value.replace("password= ", "")
         variables.append(value)
     for value in arguments + variables:
-        in_addresses = _ENDPOINT.findall(value) or _URL.findall(value)
-        if not in_addresses:  # a URL may be one word of a command, or a string in JSON
-            in_addresses = [found for word in value.replace('"', " ").split() for found in _URL.findall(word)]
-        yield from map(_Secret._make, in_addresses + _PARAMETER.findall(value))
+        yield from map(_Secret._make, _find_in_addresses(value) + _PARAMETER.findall(value))
     for name, password in os.environ.items():
         if password and _PASSWORD_VARIABLE.search(name):
             yield _Secret(":", password, "@")
@@ -69,6 +66,15 @@ def _given_secrets(arguments: list[str]) -> Iterator[_Secret]:
             re.fullmatch(r"--?([\w-]+-)?password", option) and value
         ):  # PALM has no such option, so its error quotes both
             yield _Secret(f"{option} ", value, "")
+
+
+def _find_in_addresses(value: str) -> list[tuple[str, str, str]]:
+    if "@" not in value:  # the search takes quadratic time on a long list of hosts
+        return []
+    if in_whole_value := _ENDPOINT.findall(value) or _URL.findall(value):
+        return in_whole_value
+    # A URL may be one word of a command, or a string in JSON.
+    return [found for word in value.replace('"', " ").split() for found in _URL.findall(word)]
 
 
 def _hide_if_cut(text: str, secret: _Secret) -> str:
