@@ -38,6 +38,7 @@ from palm.named_jobs.run_state import OpenChunk
 from palm.named_jobs.sender import JobClient, SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.stalled_commits import end_stalled_commit
 from palm.named_jobs.standby import Standby
 from palm.named_jobs.status import forget_status
 from palm.named_jobs.stored_records import RecordKind
@@ -135,6 +136,8 @@ class NamedJobRunner:
             if standby is not None and (last_commit := standby.wait(owner, may_reopen=self._is_incremental)) is None:
                 has_waited = True
                 continue
+            if job is not None or standby is not None:
+                end_stalled_commit(core.journal, core.namespace, self._spec.name)
             owner = os.urandom(8).hex()
             if (claim := shared.journal.transact(partial(self._claim, shared, owner, last_commit))) is None:
                 continue
