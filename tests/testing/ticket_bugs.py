@@ -1,17 +1,17 @@
 """Plants four bugs in examples/testing/tickets, and runs each method of testing on the result.
 
-`python -m tests.testing.ticket_bugs` prints the table of docs/testing.md, with this machine's times.
+`python -m tests.testing.ticket_bugs` prints the table of docs/testing.md, with this machine's CPU times.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -91,9 +91,14 @@ def main() -> None:
 
 def _timed_verdict(method: str, bug: Bug | None) -> str:
     with tempfile.TemporaryDirectory() as folder:
-        began = time.perf_counter()
+        began = _cpu_of_children_s()
         verdict = verdict_of(method, bug, Path(folder))
-        return f"{verdict}, {time.perf_counter() - began:.0f} s"
+        return f"{verdict}, {_cpu_of_children_s() - began:.0f} s"
+
+
+def _cpu_of_children_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def _print_row(*cells: str) -> None:
