@@ -44,7 +44,7 @@ class _Command(NamedTuple):
     """An encoded statement. `name` is empty unless it is prepared, which it has yet to be if it `is_new`."""
 
     text: bytes
-    values: Sequence[Any] = ()
+    values: Sequence[Any] | None = None  # the C extension of psycopg 3.2 rejects a tuple
     types: Sequence[int] | None = None
     formats: Sequence[int] | None = None
     name: bytes = b""
@@ -174,7 +174,7 @@ class Pipeline:
             self._send(command)
             if number % MAX_UNANSWERED == 0:
                 pgconn.send_flush_request()
-            unsent_bytes += len(command.text) + sum(map(len, filter(None, command.values)))
+            unsent_bytes += len(command.text) + sum(map(len, filter(None, command.values or ())))
         pgconn.pipeline_sync()
         yield from self._flush()
         while not results or results[-1].status != ExecStatus.PIPELINE_SYNC:
