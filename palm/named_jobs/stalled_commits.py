@@ -16,12 +16,14 @@ MAX_SILENCE_S = 10.0
 
 POLL_INTERVAL_S = 0.25
 
-# A row's `xmax` is the transaction that is updating it.
+# A row's `xmax` is the transaction that is updating it. But it can also be one that only references the row, or the id
+# of a group of transactions, which may equal any transaction's. The table's lock rules those out.
 _END_IF_STALLED = """
     SELECT CASE WHEN extract(epoch FROM now() - state_change) > ? THEN pg_terminate_backend(pid) END
     FROM palm_jobs AS job JOIN pg_stat_activity AS session ON backend_xid = job.xmax
     WHERE job.namespace = ? AND job.name = ? AND datname = current_database()
     AND session.state = 'active' AND wait_event = 'ClientRead'
+    AND pid IN (SELECT pid FROM pg_locks WHERE relation = job.tableoid AND mode = 'RowExclusiveLock')
 """
 
 

@@ -23,3 +23,15 @@ def test_takeover_ends_a_session_that_has_stalled_in_a_pipeline(letters, postgre
         owner.pgconn.flush()
         owner.pgconn.get_result()
         assert client.run("job", [b"a"], "letters.echo").ledger.delivered == 1
+
+
+def test_takeover_spares_a_slow_copy_that_only_references_the_job(letters, postgres_url, monkeypatch) -> None:
+    monkeypatch.setattr(stalled_commits, "MAX_SILENCE_S", 0.0)
+    with Client(letters.endpoint, journal=postgres_url) as client, closing(psycopg.connect(postgres_url)) as user:
+        client.run("job", [b"a"], "letters.echo")
+        user.execute("UPDATE palm_jobs SET state = 'stopped'; CREATE TABLE audit (job BIGINT REFERENCES palm_jobs)")
+        user.commit()
+        user.execute("INSERT INTO audit SELECT id FROM palm_jobs")
+        with user.cursor().copy("COPY audit FROM STDIN"):
+            client.run("job", [b"a"], "letters.echo")
+        assert user.execute("SELECT COUNT(*) FROM audit").fetchall() == [(1,)]
