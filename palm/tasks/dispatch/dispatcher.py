@@ -58,6 +58,7 @@ from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.remote_runner import Plan, RemoteRunner
 from palm.tasks.dispatch.settler import Settler
+from palm.tasks.dispatch.stalled_sessions import end_stalled_sessions, has_stalled_session, label_session
 from palm.tasks.dispatch.sweep_timer import SweepTimer
 from palm.tasks.dispatch.timers import DueTimer
 from palm.tasks.dispatch.watchdog import Watchdog
@@ -190,6 +191,7 @@ class Dispatcher:
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
+            label_session(tx, self._id)
             yield tx
         # Take the transaction's own notices directly. Reminders are not sent through the database at all.
         self._notices.extend(text for server, text in tx.notices if server == self._server)
@@ -479,10 +481,10 @@ class Dispatcher:
             beat = self._roster.beat(
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
-            reads = [self._sweep_timer.on_heartbeat(tx)]
+            reads: list[Queries[object]] = [has_stalled_session(tx), self._sweep_timer.on_heartbeat(tx)]
             if self._django:
                 reads.append(self._django.declarations.read(tx))
-            was_listed, is_running, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
+            was_listed, is_running, has_stalled, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
             if not was_listed:  # if this dispatcher was taken for dead, a takeover may be in progress
                 is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
@@ -502,6 +504,9 @@ class Dispatcher:
         # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
+        if has_stalled:
+            with journal_timeout(JOURNAL_TIMEOUT_S):
+                end_stalled_sessions(self._core.journal, self._core.namespace, self._roster.others)
         if dead or unknown:  # their tasks must be taken over, or found again
             self._sweep_timer.request_full_sweep()
         self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
