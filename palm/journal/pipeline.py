@@ -63,6 +63,7 @@ class Pipeline:
         self.row_count = self.succeeded = 0
         self._raw = raw
         self._encoding = raw.info.encoding
+        self._encoder = Transformer(raw)  # kept, because it looks up the dumper of each type only once
         self._may_prepare = may_prepare
         self._is_supported = psycopg.Pipeline.is_supported()
         self._uses = Counter[_Key]()
@@ -77,19 +78,19 @@ class Pipeline:
         self.succeeded = 0
         if not self._is_supported:  # libpq before 14
             return [self._run_alone(*statement) for statement in statements]
-        transformer = Transformer(self._raw)
         commands = self._deallocations()
         skipped = len(commands)
         self.succeeded -= skipped  # `_exchange` counts these too
         try:
             for sql, parameters in statements:
-                commands.append(self._encode(transformer, sql, parameters))
+                commands.append(self._encode(self._encoder, sql, parameters))
         except Exception:  # re-raised
             self._exchange(commands)  # they may include the savepoint to which the caller rolls back
             raise
         results = self._exchange(commands)[skipped:]
         self.row_count = results[-1].command_tuples or 0
-        return [_rows(transformer, result) for result in results]
+        decoder = Transformer(self._raw)
+        return [_rows(decoder, result) for result in results]
 
     def check_for_schema_change(self, sql: str) -> None:
         """Stop using the prepared statements if `sql` may change the types of their parameters or results."""
