@@ -174,8 +174,14 @@ ROLLBACK_DROPS_CHECKPOINT = Difference(
     "0.8.0 took a log in another database for the task's work, so a retry skipped rows that had not been saved.",
     ("tests/django/test_django.py::test_model_of_checkpoints",),
 )
+DELETES_IN_BULK = Difference(
+    "a replacement on S3 deletes the old files in bulk",
+    "0.8.0 sent a request for each file, during which readers saw both versions. Its test waits for such a request.",
+    ("tests/connectors/test_nights_on_s3.py::test_nightly_load_with_kills_and_a_corrected_partition",),
+)
 
 ACCEPTED = (
+    DELETES_IN_BULK,
     SNOOZES_TAKE_TURNS,
     ROLLBACK_DROPS_CHECKPOINT,
     FAILED_TIMER_HOLDS_EVENTS,
