@@ -1,4 +1,4 @@
-"""What rows of different shapes, and rejected rows, cost a `Table` whose PostgreSQL is on another machine."""
+"""The cost of rejected rows and rows of different shapes, for a `Table` whose PostgreSQL is on another machine."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def shop(request: pytest.FixtureRequest, letters: Cluster, postgres_url: str, mo
 
 
 def test_rows_with_different_fields_share_their_round_trips(shop: Shop) -> None:
-    """They keep their order and the columns' defaults."""
+    """The rows keep their order and the columns' defaults."""
     for name, layout in LAYOUTS.items():
         shop.check(layout, Random(name), faults=[])
 

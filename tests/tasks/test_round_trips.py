@@ -153,7 +153,7 @@ def test_large_results_begin_their_request_so_that_the_idle_timeout_covers_them(
 
 
 def test_time_to_connect_does_not_count_as_a_round_trip() -> None:
-    """It would lengthen the reservations, for which calls wait when a near journal stalls."""
+    """The time to connect would lengthen the reservations, for which calls wait when a near journal stalls."""
     lease = Lease("mail")
     lease.renew(0, 500_000_000)
     assert lease.round_trip_ns == 0

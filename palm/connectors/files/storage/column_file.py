@@ -27,7 +27,7 @@ AHEAD_S = 0.5
 """A worker fetches the rows for about this time, because another worker may get the later ones."""
 
 MAX_GROWTH = 16
-"""It also fetches at most this many times the rows that it has read, which say little about its speed at first."""
+"""A reader fetches at most this many times the rows that it has read, which say little about its speed at first."""
 
 
 def open_columns(location: Location, name: str, small_file_bytes: int) -> ColumnFile | None:

@@ -10,7 +10,7 @@ _LOCAL_HOSTS = ("", "127.0.0.1", "::1")
 
 
 class Destination(NamedTuple):
-    """Where a connection leads. For a client that tries several servers in turn, the first stands for all."""
+    """A connection's target. For a client that tries several servers in turn, the first stands for all."""
 
     host: str
     port: str
