@@ -42,6 +42,7 @@ from typing import Any, NamedTuple, Sequence
 
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.named_jobs.connector import Connector, Output
+from palm.named_jobs.data_warnings import save_warnings
 from palm.named_jobs.isolation import trace_deferred_violation, write_isolating_rejections
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.outbox import output_id
@@ -146,6 +147,7 @@ class Commit:
                 results = list(chain.from_iterable(map(results_of, results)))
             shared.traits.types.add_results(results)
         self._types = shared.traits.types.dump()
+        self._warnings = shared.traits.types.warnings.unsaved()
 
         # `write` sets these for `publish`.
         self._outbox_bytes: dict[int, int] = {}
@@ -170,6 +172,7 @@ class Commit:
             if progress.write is not None:
                 progress.write(tx)
         self._shared.traits.types.save(tx, self._id, self._types)
+        save_warnings(tx, self._id, self._warnings)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
         rejected = self._write_sinks(tx)
@@ -208,6 +211,7 @@ class Commit:
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
             claim.form, shared.traits.types.saved = self._form, self._types
+            shared.traits.types.warnings.mark_saved(self._warnings)
             claim.has_output |= self._has_output
             claim.replayed_request = self._replayed_request
             shared.open_messages.ackable = ackable_position(shared.open_messages, claim)

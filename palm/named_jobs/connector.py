@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
+from palm.named_jobs.data_warnings import DataWarnings
 from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Transaction
@@ -178,6 +179,11 @@ class JobContext(NamedTuple):
     check_owner: Callable[[Transaction], None] | None = None
     source: Source | None = None
     source_journal: SourceJournal | None = None
+
+    @property
+    def warnings(self) -> DataWarnings:
+        """Internal: the job's warnings about its data."""
+        return self.types.warnings if self.types else DataWarnings(self.name)
 
 
 class Connector:

@@ -15,6 +15,7 @@ from palm.core.text.names import SCHEMAS_REQUEST
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
+from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.named_jobs.stored_records import RecordKind, SourceTypes
 from palm.named_jobs.streams.tables import StateTable
@@ -64,6 +65,7 @@ class JobTypes:
         marked: The types of the columns that the functions' encoders have marked as bytes.
         saved: The JSON of `source` and `marked` that is in the journal.
         has_pairs: Whether the results are the pairs of a map-reduce.
+        warnings: The job's warnings about its data.
     """
 
     def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = _undescribed):
@@ -71,6 +73,7 @@ class JobTypes:
         self.marked: ColumnType = None
         self.saved = self.dump()
         self.has_pairs = False
+        self.warnings = DataWarnings()
         self._warned_sinks: set[str] = set()
         self._has_warned_of_text = False
         self._returns: set[str] = set()
@@ -82,6 +85,10 @@ class JobTypes:
         self._has_sinks = False
         self._marked_names: set[bytes] = set()
         self._replaced_names: set[bytes] = set()
+
+    def __getstate__(self) -> dict[str, Any]:
+        # An earlier release could not unpickle a source or sink that refers to the class of the warnings.
+        return {name: value for name, value in vars(self).items() if name != "warnings"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         JobTypes.__init__(self)  # sets the attributes that a source or sink pickled by an earlier release lacks
@@ -104,7 +111,9 @@ class JobTypes:
             columns = self._columns_of(0)
             return columns and FunctionColumns(columns.nested.get(name, {}))
 
-        return JobTypes(self._route, describe)
+        types = JobTypes(self._route, describe)
+        types.warnings = self.warnings
+        return types
 
     def add_fields(self, fields: dict[str, ColumnType]) -> None:
         """Report the types of such sources. Results may inherit them within a field, or as columns of their own."""

@@ -19,6 +19,7 @@ from palm.messaging.steps import client_closed_error
 from palm.named_jobs import incremental
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
+from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
@@ -228,7 +229,8 @@ class NamedJobRunner:
         tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [job.id, RecordKind.MERGE_PROGRESS])
         if tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):  # a new stream waits for its servers first
             save_owner(job.id, self._core, tx)
-        chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
+        chunks_query = "SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id]
+        chunks, warnings = tx.execute_batch([chunks_query, stored_warnings_query(job.id)])
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
@@ -236,6 +238,7 @@ class NamedJobRunner:
             shared.outbox_bytes[sink] = int(size)
         shared.traits.types = JobTypes(self._route, partial(fetch_columns, self._core))
         shared.traits.types.load(tx, job.id)
+        shared.traits.types.warnings = DataWarnings(job.name, warnings)
         claim = Claim(job, owner, job.ledger.sent, position, bool(is_read) and not self._is_incremental, job.form)
         shared.open_messages.ackable = ackable_position(shared.open_messages, claim)
         return claim
@@ -276,7 +279,7 @@ class NamedJobRunner:
                 sink.finish()
         if shared.threads.late_error is not None:
             raise shared.threads.late_error
-        ended = shared.journal.transact(partial(self._record_finish, claim, shared.traits.is_stateful))
+        ended = shared.journal.transact(partial(self._record_finish, shared, claim))
         if self._is_incremental and ended.state == "finished":
             last_run = shared.journal.transact(partial(incremental.load_last_run, job=job.id), read_only=True)
             logging.getLogger("palm.client.progress").info("job %r: %s", job.name, last_run)
@@ -319,9 +322,9 @@ class NamedJobRunner:
             traits=shared.traits,
         )
 
-    def _record_finish(self, claim: Claim, is_stream: bool, tx: Transaction) -> JobInfo:
-        _record_end(claim, "finished", "", tx)
-        if is_stream:
+    def _record_finish(self, shared: SharedState, claim: Claim, tx: Transaction) -> JobInfo:
+        _record_end(shared, claim, "finished", "", tx)
+        if shared.traits.is_stateful:
             forget_status(tx, claim.job.id)
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         assert job is not None, "the job has just been updated"
@@ -383,7 +386,7 @@ class NamedJobRunner:
                 else format_exception_line(type(error).__name__, str(error))
             )
             with suppress(JournalError, JobTakenOver):
-                shared.journal.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
+                shared.journal.transact(partial(_record_end, shared, claim, "stopped", escape_for_storage(text)))
         with shared.threads.changed:
             shared.threads.changed.wait_for(lambda: not shared.threads.running.total(), STOP_WAIT_S)
 
@@ -476,13 +479,14 @@ def _commit(shared: SharedState, claim: Claim) -> None:
     commit.publish()
 
 
-def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
+def _record_end(shared: SharedState, claim: Claim, state: str, error: str, tx: Transaction) -> None:
     key = claim.job.id
     if not tx.execute(
         "UPDATE palm_jobs SET state = ?, error = ?, updated_at = ? WHERE id = ? AND owner = ? RETURNING 1",
         [state, error, time.time(), key, claim.owner],
     ):
         raise takeover_error(tx, claim.job)
+    save_warnings(tx, key, shared.traits.types.warnings.unsaved())
     if tx.execute(
         "SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' "
         f"UNION ALL SELECT 1 FROM palm_stream_failures WHERE job = ? AND is_queued = 1 AND {RETRIABLE_STEPS} "

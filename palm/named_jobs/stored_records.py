@@ -64,6 +64,9 @@ class RecordKind(IntEnum):
     WAITING_EVENTS = -112
     """`(the stage's index, "")`: `WaitingRecord`."""
 
+    WARNINGS = -113
+    """`(0, hash of a warning's kind and subject)`: empty. It exists once the job has logged that warning."""
+
     FOLDER = -120
     """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""
 

@@ -1,0 +1,81 @@
+"""Warnings that a job's data may not be what its user expects, each of which appears once in the job's life.
+
+A nightly job would otherwise repeat them until nobody reads its log. The journal keeps a record of each one. The
+records are read with the claim, and written with the next commit or the end of the run, so a warning needs no
+transaction of its own. A crash in between repeats a warning, and never loses one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from typing import Callable, Iterable, Sequence
+
+from palm.named_jobs.stored_records import RecordKind
+from palm.ports.journal import Row, Statement, Transaction
+
+log = logging.getLogger("palm.client.data")
+
+
+class DataWarnings:
+    """The warnings of one job. Any thread may warn, also within a transaction.
+
+    A warning is identified by its `kind`, such as "type conflict", and its `subject`, such as a column or another job.
+    Journals remember these, so a release that renames a kind repeats its warnings.
+
+    Args:
+        stored: The rows of `stored_warnings_query`.
+    """
+
+    def __init__(self, job_name: str = "", stored: Iterable[Row] = ()) -> None:
+        self._job_name = job_name
+        self._warned: dict[bytes, object] = {key: None for (key,) in stored}
+        self._unsaved: list[bytes] = []
+
+    def warn(self, kind: str, subject: str, text: str) -> None:
+        """Log `text`, unless the job has had this warning."""
+        self.warn_of_all(kind, [subject], lambda _: text)
+
+    def warn_of_all(self, kind: str, subjects: Iterable[str], describe: Callable[[list[str]], str]) -> None:
+        """Log one line for those of the subjects that have not had this warning, if any. `describe` receives them."""
+        new = [subject for subject in subjects if self._reserve(_key_of(kind, subject))]
+        if new:
+            self.warn_always(describe(new))
+            self._unsaved.extend([_key_of(kind, subject) for subject in new])
+
+    def warn_always(self, text: str) -> None:
+        """Log `text` as one line, and do not remember it."""
+        log.warning("job %r: %s", self._job_name, " ".join(text.splitlines()))
+
+    def has_warned(self, kind: str, subject: str) -> bool:
+        return _key_of(kind, subject) in self._warned
+
+    def unsaved(self) -> list[bytes]:
+        """Return the keys of the warnings that the journal lacks, for `save_warnings`."""
+        return list(self._unsaved)
+
+    def mark_saved(self, keys: Sequence[bytes]) -> None:
+        """Note that the last result of `unsaved` has been committed."""
+        del self._unsaved[: len(keys)]
+
+    def _reserve(self, key: bytes) -> bool:
+        claim = object()
+        return self._warned.setdefault(key, claim) is claim  # atomic, so only one of several threads succeeds
+
+
+def stored_warnings_query(job: int) -> Statement:
+    return f"SELECT key FROM palm_stream_states WHERE job = ? AND stage = {RecordKind.WARNINGS}", [job]
+
+
+def save_warnings(tx: Transaction, job: int, keys: Iterable[bytes]) -> None:
+    for key in keys:
+        tx.defer(
+            "INSERT INTO palm_stream_states (job, stage, window_end, key, value) "
+            f"VALUES (?, {RecordKind.WARNINGS}, 0, ?, ?) ON CONFLICT DO NOTHING",
+            [job, key, b""],
+        )
+
+
+def _key_of(kind: str, subject: str) -> bytes:
+    # A column's name or a path can be too long for an index of PostgreSQL.
+    return hashlib.blake2b(ascii((kind, subject)).encode(), digest_size=16).digest()
