@@ -76,7 +76,7 @@ def main() -> int:
     if args.json:
         print(json.dumps(figures[0] if len(figures) == 1 else figures, indent=2))
     elif args.record and args.smoke:
-        print(*table.rendered({figure["bench"]: figure for figure in figures}).values(), sep="\n\n")
+        print(table.table_of(names, {figure["bench"]: figure for figure in figures}))
         print("\nNothing was recorded, because this was a smoke test.")
     if failed:
         print(f"failed: {' '.join(failed)}", file=sys.stderr)

@@ -21,7 +21,7 @@ class Figure:
     target: str
     """A description of the target."""
     met: bool | None
-    """None if the target refers to a peer that is not installed."""
+    """None if there is no target, or it refers to a peer that is not installed."""
     series: Sequence[float] = ()
     """The median at each size, if the benchmark has several. `palm` is the last of them."""
     palm_rounds: Sequence[float] = ()
@@ -114,6 +114,12 @@ def among(bench: str, unit: str, results: dict[str, list[float]], peer: str, bou
         raw_rounds=results.get(peer, ()),
         systems=medians,
     )
+
+
+def without_target(bench: str, unit: str, rounds: list[float]) -> Figure:
+    """Summarize the rounds of a figure that is only reported."""
+    palm = median(rounds)
+    return Figure(bench=bench, unit=unit, palm=palm, raw=None, ratio=None, target="none", met=None, palm_rounds=rounds)
 
 
 def by_system(rounds: int, systems: Mapping[str, Callable[[], float]]) -> dict[str, list[float]]:

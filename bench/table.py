@@ -1,18 +1,19 @@
 """Keeps the recorded figures in `bench/results.json`, and writes them to docs/performance.md and the README.
 
-`python -m bench.table` writes both tables again without measuring anything.
+`python -m bench.table` writes the tables again without measuring anything.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Sequence
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS, PAGE, README = "bench/results.json", "docs/performance.md", "README.md"
-BEGIN = "<!-- figures: written by `python -m bench --record` -->"
-END = "<!-- end of figures -->"
+TABLE = re.compile(r"(?P<begin><!-- figures: (?P<benchmarks>[\w ]+) -->\n).*?(?=<!-- end of figures -->)", re.DOTALL)
+"""Matches a table in a page. Its opening comment lists the benchmarks to show, or is `headlines`."""
 RELEASE = "previous release"
 """The name of the previous release among a figure's systems. The tables leave it out."""
 
@@ -23,18 +24,17 @@ Results = dict[str, dict[str, Any]]
 class Row(NamedTuple):
     benchmark: str
     workload: str
-    in_readme: bool = False
     baseline: str = ""
     """The name under which to show the baseline. The previous release has none, because it is not shown."""
 
 
 ROWS = {
-    "stream": Row("stream", "100-byte messages through one server", True, "raw pyzmq"),
-    "chain": Row("chain", "The same through three servers", False, "raw pyzmq"),
+    "stream": Row("stream", "100-byte messages through one server", "raw pyzmq"),
+    "chain": Row("chain", "The same through three servers", "raw pyzmq"),
     "plain": Row("shapes", "Small JSON messages as bytes"),
     "typed": Row("shapes", "Messages with `dict` hints"),
-    "dataclass": Row("shapes", "Messages with dataclass hints", True),
-    "pydantic": Row("shapes", "Messages with pydantic hints", True),
+    "dataclass": Row("shapes", "Messages with dataclass hints"),
+    "pydantic": Row("shapes", "Messages with pydantic hints"),
     "async": Row("shapes", "`async def`"),
     "generator": Row("shapes", "Generator to the client"),
     "generator-plain": Row("shapes", "Generator to a server"),
@@ -43,28 +43,28 @@ ROWS = {
     "reduce": Row("shapes", "Reduction"),
     "scatter": Row("shapes", "Scatter and gather"),
     "branches-zip": Row("shapes", "Two branches and a zip"),
-    "word_count": Row("word_count", "Word count of the standard library", True),
-    "word_count_copies": Row("word_count", "Word count of 20 copies of it", True),
+    "word_count": Row("word_count", "Word count of the standard library"),
+    "word_count_copies": Row("word_count", "Word count of 20 copies of it"),
     "word_count_keys": Row("word_count_keys", "Ten million words, a million of them distinct"),
     "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
     "keyed_million": Row("keyed_million", "The same with a million keys"),
     "sessions": Row("sessions", "Sessions of clicks, file to file"),
     "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
-    "file_convert": Row("file_convert", "Two million CSV rows to Parquet", True),
-    "file_convert_direct": Row("file_convert", "The same with `direct=True`", True),
-    "file_convert_ceiling": Row("file_convert", "Ceiling of the direct job"),
+    "file_convert": Row("file_convert", "Two million CSV rows to Parquet"),
+    "file_convert_direct": Row("file_convert", "The same with `direct=True`"),
+    "file_convert_ceiling": Row("file_convert", "Ceiling of the direct job (estimate)"),
     "file_convert_journal": Row("file_convert", "Journal of the direct job"),
-    "file_totals": Row("file_totals", "Totals of those rows for 10,000 keys", True),
-    "file_totals_direct": Row("file_totals", "The same with `direct=True`", True),
-    "file_totals_ceiling": Row("file_totals", "Ceiling of the direct job"),
+    "file_totals": Row("file_totals", "Totals of those rows for 10,000 keys"),
+    "file_totals_direct": Row("file_totals", "The same with `direct=True`"),
+    "file_totals_ceiling": Row("file_totals", "Ceiling of the direct job (estimate)"),
     "file_totals_journal": Row("file_totals", "Journal of the direct job"),
     "direct_one_file_convert": Row("direct_one_file", "Direct job to Parquet from one large file"),
     "direct_one_file_totals": Row("direct_one_file", "Direct totals from one large file"),
     "direct_keys": Row("direct_keys", "Ceiling of direct totals for a million keys"),
     "direct_scale_convert": Row("direct_scale", "Direct job to Parquet with ten times the rows"),
-    "direct_scale_convert_memory": Row("direct_scale", "Its process that grows most"),
+    "direct_scale_convert_memory": Row("direct_scale", "Peak memory of that job"),
     "direct_scale_totals": Row("direct_scale", "Direct totals with ten times the rows"),
-    "direct_scale_totals_memory": Row("direct_scale", "Its process that grows most"),
+    "direct_scale_totals_memory": Row("direct_scale", "Peak memory of that job"),
     "direct_slow": Row("direct_slow", "Direct job with a 5 ms function on eight workers"),
     "direct_reads_parquet": Row("direct_reads", "Downloads from S3 for one large Parquet file"),
     "direct_reads_jsonl": Row("direct_reads", "The same for JSON Lines"),
@@ -77,10 +77,10 @@ ROWS = {
     "file_partitions_files": Row("file_partitions", "Its output"),
     "partition_memory_rows": Row("partition_memory", "A partitioned job with ten times the rows"),
     "partition_memory_partitions": Row("partition_memory", "The same with ten times the partitions"),
-    "table_wide": Row("table_wide", "A column added to three million wide rows, direct", True),
-    "table_wide_ceiling": Row("table_wide", "Ceiling of that job"),
-    "table_vectors": Row("table_vectors", "Vectors for 200,000 texts, direct", True),
-    "table_vectors_ceiling": Row("table_vectors", "Ceiling of that job"),
+    "table_wide": Row("table_wide", "A column added to three million wide rows, direct"),
+    "table_wide_ceiling": Row("table_wide", "Ceiling of that job (estimate)"),
+    "table_vectors": Row("table_vectors", "Random vectors for 200,000 texts, direct"),
+    "table_vectors_ceiling": Row("table_vectors", "Ceiling of that job (estimate)"),
     "table_ordinary_wide": Row("table_ordinary", "The wide rows without `direct`"),
     "table_ordinary_vectors": Row("table_ordinary", "The vectors without `direct`"),
     "table_memory_wide": Row("table_memory", "Ten times the wide rows, direct"),
@@ -115,27 +115,37 @@ ROWS = {
     "distant_one_slot_20ms": Row("distant_tasks", "Tasks of 100 ms in one slot, database 20 ms away"),
     "distant_eight_slots_20ms": Row("distant_tasks", "Tasks of 10 ms in eight slots, database 20 ms away"),
     "distant_functions_20ms": Row("distant_tasks", "Tasks of 100 ms for 20 functions, database 20 ms away"),
-    "large": Row("large", "1 MiB payloads", False, "raw pyzmq"),
-    "call": Row("call", "One call at a time", True, "raw pyzmq"),
+    "large": Row("large", "1 MiB payloads", "raw pyzmq"),
+    "call": Row("call", "One call at a time", "raw pyzmq"),
     "call_threads": Row("call_threads", "Calls from four threads"),
     "affinity": Row("affinity", "60 keys on three instances"),
-    "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", False, "without affinity"),
-    "affinity_slow_misses": Row(
-        "affinity", "The same with misses of 0.5 s and `cold_start`", False, "without affinity"
-    ),
-    "affinity_hot_key": Row("affinity", "One hot key", False, "without affinity"),
-    "affinity_latency": Row("affinity", "One call at a time with a key", False, "without affinity"),
-    "shared_server": Row("shared_server", "A 20 ms call beside another client's batch", True),
-    "scale_out": Row("scale_out", "Three workers join a running batch", True),
-    "overload": Row("overload", "100 calls/s to a worker that can answer 50", True),
-    "sick_worker": Row("sick_worker", "One broken worker of three, with two retries", True),
+    "affinity_misses": Row("affinity", "The same with a cache of 25 keys in each", "without affinity"),
+    "affinity_slow_misses": Row("affinity", "The same with misses of 0.5 s and `cold_start`", "without affinity"),
+    "affinity_hot_key": Row("affinity", "One hot key", "without affinity"),
+    "affinity_latency": Row("affinity", "One call at a time with a key, on three instances", "without affinity"),
+    "shared_server": Row("shared_server", "A 20 ms call beside another client's batch"),
+    "scale_out": Row("scale_out", "Three workers join a running batch"),
+    "overload": Row("overload", "100 calls/s to a worker that can answer 50"),
+    "sick_worker": Row("sick_worker", "One broken worker of three, with two retries"),
 }
+
+HEADLINES = {
+    "stream": "100-byte messages through one server",
+    "call": "One call at a time",
+    "word_count_copies": "Word count of 20 standard libraries",
+    "file_convert": "Two million CSV rows to Parquet",
+    "file_convert_direct": "The same with `direct=True`",
+    "table_wide": "A column added to three million rows, direct",
+    "bucket_small_direct": "250 small files in a bucket 30 ms away, direct",
+    "distant_eight_slots_20ms": "Tasks of 10 ms in eight slots, database 20 ms away",
+}
+"""The README's figures, with descriptions that need no neighbouring row."""
 
 BENCHMARKS = tuple(dict.fromkeys(row.benchmark for row in ROWS.values()))
 
 
 def record(figure: dict[str, Any], root: Path = ROOT) -> None:
-    """Save a figure and update both tables, unless the figure has no row."""
+    """Save a figure and update the tables, unless the figure has no row."""
     if figure["bench"] in ROWS:
         results = load(root) | {figure["bench"]: figure}
         lines = [f"{json.dumps(name)}: {json.dumps(results[name])}" for name in ROWS if name in results]
@@ -149,28 +159,49 @@ def load(root: Path = ROOT) -> Results:
 
 
 def write(root: Path = ROOT) -> None:
-    for page, table in rendered(load(root)).items():
-        before, rest = (root / page).read_text(encoding="utf-8").split(BEGIN)
-        (root / page).write_text(f"{before}{BEGIN}\n{table}\n{END}{rest.split(END)[1]}", encoding="utf-8")
+    for page, text in rendered(load(root), root).items():
+        (root / page).write_text(text, encoding="utf-8")
 
 
-def rendered(results: Results) -> dict[str, str]:
-    """Return the table of each page."""
-    full, short = [["Benchmark", "Workload", "PALM", "Others", "Rounds"]], [["Workload", "PALM", "Others"]]
+def rendered(results: Results, root: Path = ROOT) -> dict[str, str]:
+    """Return the text of each page, with these results in its tables."""
+
+    def fill(table: re.Match[str]) -> str:
+        benchmarks = table["benchmarks"].split()
+        rows = _headline_table(results) if benchmarks == ["headlines"] else table_of(benchmarks, results)
+        return f"{table['begin']}{rows}\n"
+
+    return {page: TABLE.sub(fill, (root / page).read_text(encoding="utf-8")) for page in (PAGE, README)}
+
+
+def table_of(benchmarks: Sequence[str], results: Results) -> str:
+    """Return the figures of these benchmarks as a Markdown table."""
+    lines = [["Benchmark", "Workload", "PALM", "Others", "Rounds"]]
     for name, row in ROWS.items():
-        if (figure := results.get(name)) is None:
-            palm, others, rounds = "not measured", {}, 0
-        else:
-            systems = list(figure.get("systems", {"PALM": figure["palm"]}).items())
-            palm, others = f"{_number(systems[0][1])} {figure['unit']}", dict(systems[1:])
-            others.pop(RELEASE, None)
-            others |= {row.baseline: figure["raw"]} if row.baseline else {}
-            rounds = len(figure["palm_rounds"]) or 1
-        full.append([f"`{row.benchmark}`", row.workload, palm, _listed(others), str(rounds)])
-        if row.in_readme:
-            others.pop("ButterflyServer", None)
-            short.append([row.workload + (" (one round)" if rounds == 1 else ""), palm, _listed(others)])
-    return {PAGE: _markdown(full), README: _markdown(short)}
+        if row.benchmark in benchmarks:
+            lines.append([f"`{row.benchmark}`", row.workload, *_cells(name, results)])
+    return _markdown(lines)
+
+
+def _headline_table(results: Results) -> str:
+    lines = [["Workload", "PALM", "Others"]]
+    for name, workload in HEADLINES.items():
+        palm, others, rounds = _cells(name, results)
+        lines.append([workload + (" (one round)" if rounds == "1" else ""), palm, others])
+    return _markdown(lines)
+
+
+def _cells(name: str, results: Results) -> tuple[str, str, str]:
+    """Return PALM's figure, those of the other systems, and the number of rounds."""
+    figure = results.get(name)
+    if figure is None:
+        return "not measured", "", "0"
+    (_, palm), *peers = figure.get("systems", {"PALM": figure["palm"]}).items()
+    others = {system: value for system, value in peers if system != RELEASE}
+    if baseline := ROWS[name].baseline:
+        others[baseline] = figure["raw"]
+    rounds = len(figure["palm_rounds"]) or 1
+    return f"{_number(palm)} {figure['unit']}", _listed(others), str(rounds)
 
 
 def _listed(systems: dict[str, float]) -> str:

@@ -1,7 +1,7 @@
 """Runs the benchmarks of functions on tables, from Parquet to Parquet on two cores, and checks every result.
 
-The workload `wide` adds a column to three million rows of 24 columns, and `vectors` turns 200,000 texts into 384 floats
-each. Daft and Spark need the extra `bench`, and Spark needs Java.
+The workload `wide` adds a column to three million rows of 24 columns, and `vectors` turns 200,000 texts into 384 random
+floats each. Daft and Spark need the extra `bench`, and Spark needs Java.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from pathlib import Path
 
 from bench import table_functions
 from bench.durable import journal_folder
-from bench.figures import Figure, among, is_installed
-from bench.file_jobs import MIN_CEILING, SMOKE_ROWS, bounded
+from bench.figures import Figure, among, is_installed, without_target
+from bench.file_jobs import SMOKE_ROWS
 from bench.folder_jobs import Measured, Workers, clear
 from bench.processes import Fleet
 from bench.table_data import ROWS, Parcels
@@ -91,6 +91,6 @@ def compare(workload: str, share_of_daft: float, *, smoke: bool, rounds: int) ->
                 others[peer].append(on_peer())
     name, seconds = f"table_{workload}", {"PALM": [job.seconds for job in direct], **others}
     yield among(name, "s", seconds, "Daft", "at most", share_of_daft)
-    yield bounded(f"{name}_ceiling", "workers", {"PALM": [job.ceiling for job in direct]}, "at least", MIN_CEILING)
+    yield without_target(f"{name}_ceiling", "workers", [job.ceiling for job in direct])
     if workload == "wide":
         yield among(f"{name}_pool", "s", seconds, POOL, "at most", 1.15)

@@ -6,6 +6,7 @@ import argparse
 import ast
 import re
 import shlex
+import subprocess
 import sys
 import tokenize
 import tomllib
@@ -176,7 +177,12 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
         client = [sys.executable, str(tmp_path / "client.py")]
         variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
         done = forked.run(client, env=variables, capture_output=True, text=True)
+        [file_job] = [text for text in blocks(ROOT / "README.md", "sh") if "palm job" in text]
+        script = file_job.replace("palm job", '"$0" -m palm job')
+        subprocess.run(["sh", "-ec", script, sys.executable], env=variables, cwd=tmp_path, check=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\nLATER\n", "")
+    written = "".join(file.read_text() for file in tmp_path.glob("out/*.jsonl"))
+    assert sorted(written.split()) == ['"HELLO"', '"WORLD"']
 
 
 def test_the_asyncio_example_of_the_clients_page_runs(tmp_path: Path) -> None:

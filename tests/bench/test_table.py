@@ -21,12 +21,17 @@ def root(tmp_path):
 
 def test_pages_show_the_recorded_figures() -> None:
     for page, text in table.rendered(table.load()).items():
-        assert f"{table.BEGIN}\n{text}\n{table.END}" in (table.ROOT / page).read_text(encoding="utf-8")
+        assert text == (table.ROOT / page).read_text(encoding="utf-8")
+
+
+def test_each_benchmark_is_in_one_table() -> None:
+    tables = table.TABLE.finditer((table.ROOT / table.PAGE).read_text(encoding="utf-8"))
+    assert sorted(name for found in tables for name in found["benchmarks"].split()) == sorted(table.BENCHMARKS)
 
 
 def test_recording_a_figure_keeps_the_others(root) -> None:
     table.record(
-        among("word_count", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
+        among("file_convert", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
     )
     table.record(compared("stream", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
     for page in (table.PAGE, table.README):
