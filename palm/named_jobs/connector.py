@@ -167,6 +167,7 @@ class JobContext(NamedTuple):
         check_owner: Internal: takes a transaction of the journal, and raises if another process has taken the job over.
         source: Internal: the job's source, so that a sink can tell whether it ends.
         source_journal: Internal: set only for an incremental source.
+        earlier_tokens: Internal: the tokens of the jobs that this one continues, directly or through others.
     """
 
     name: str
@@ -179,6 +180,7 @@ class JobContext(NamedTuple):
     check_owner: Callable[[Transaction], None] | None = None
     source: Source | None = None
     source_journal: SourceJournal | None = None
+    earlier_tokens: frozenset[str] = frozenset()
 
     @property
     def warnings(self) -> DataWarnings:
