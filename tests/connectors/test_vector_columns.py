@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from palm.connectors.files.formats import arrow_columns, parquet_writer
+from palm.connectors.files.formats import arrow_arrays, parquet_writer
 from palm.named_jobs.row_values import typed_value
 from tests.connectors.test_merging import write_folder
 from tests.support.examples import scaled
@@ -38,8 +38,8 @@ def test_folder_is_the_same_as_one_that_is_written_number_by_number(later: list[
         patch.setattr(parquet_writer, "parse_lines", watch)
         quick = write_folder(files, False)
         patch.setattr(parquet_writer, "parse_lines", lambda *_: None)
-        patch.setattr(arrow_columns, "_needs_no_check", lambda *_: False)
-        patch.setattr(arrow_columns, "typed_column", lambda values, kind: [typed_value(item, kind) for item in values])
+        patch.setattr(arrow_arrays, "_needs_no_check", lambda *_: False)
+        patch.setattr(arrow_arrays, "typed_column", lambda values, kind: [typed_value(item, kind) for item in values])
         assert quick == write_folder(files, False)
     if str in map(type, quick):
         reach("rejected")

@@ -11,8 +11,10 @@ from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
 import pyarrow.parquet
 
-from palm.connectors.files.formats.arrow_columns import ColumnSurvey, completed, to_array, written_type
+from palm.connectors.files.formats.arrow_arrays import to_array
+from palm.connectors.files.formats.arrow_columns import completed, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
+from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
 from palm.connectors.files.formats.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.formats.parquet import read_parquet

@@ -1,0 +1,177 @@
+"""Converts JSON values to an Arrow array without changing any.
+
+By itself, pyarrow would truncate numbers, drop time zones and ignore unknown keys. Import this module only after
+`import_pyarrow` has succeeded.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from types import NoneType
+from typing import Any, Callable, Iterable
+from uuid import UUID
+
+import pyarrow
+
+from palm.connectors.files.formats.arrow_columns import KIND_OF_CLASS, TYPE_OF_KIND, ArrowField, ArrowType, text_mark_of
+from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, is_printed_float, typed_column, typed_value
+from palm.payloads.column_types import ColumnType
+
+Converter = Callable[[Any], Any]
+"""Checks a typed value, and returns it in the form that pyarrow takes."""
+
+_NATIVE_CLASSES = {
+    pyarrow.bool_(): bool, pyarrow.int64(): int, pyarrow.float64(): float, pyarrow.string(): str,
+    pyarrow.binary(): bytes, pyarrow.date32(): date,
+}  # fmt: skip
+_NANOSECOND_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d\.\d{6}(?P<nanoseconds>\d{1,3})(?!\d)")
+
+
+def to_array(values: list[Any], column_type: ColumnType, field: ArrowField) -> Any:
+    """Convert JSON values to an array of the field's type. Raises ValueError if that would change one."""
+    text_mark = text_mark_of(field)
+    if text_mark == b"json":
+        values = _as_json_texts(values, column_type)
+    if text_mark:
+        return pyarrow.array(list(map(as_text, values)), pyarrow.string())
+    values = typed_column(values, column_type)
+    try:
+        if not _needs_no_check(values, field.type):
+            values = list(map(_converter(field.type), values))
+        return pyarrow.array(values, field.type)
+    except KeyError as error:
+        raise ValueError(f"the key {error} is new") from error
+    except (TypeError, ArithmeticError) as error:
+        raise ValueError(str(error)) from error
+
+
+def zone_flags(moments: Iterable[datetime]) -> set[bool]:
+    """Return a set with True if any of the times has a zone, and with False if any has none."""
+    return set(map(bool, map(attrgetter("tzinfo"), moments)))
+
+
+def to_nanoseconds(value: Any) -> tuple[int, bool]:
+    """Return a time's nanoseconds since 1970, and whether it has a zone. It is text if a `datetime` cannot hold it."""
+    if isinstance(value, str) and (match := _NANOSECOND_TIMESTAMP.match(value)):
+        moment = datetime.fromisoformat(value)
+        extra_ns = int(match["nanoseconds"].ljust(3, "0"))
+    else:
+        moment = _checked(value, datetime)
+        extra_ns = 0
+    has_zone = moment.tzinfo is not None
+    epoch = datetime(1970, 1, 1, tzinfo=UTC if has_zone else None)
+    elapsed_us = (moment - epoch) // timedelta(microseconds=1)
+    elapsed_ns = 1000 * elapsed_us + extra_ns
+    if abs(elapsed_ns) >= 2**63:
+        raise ValueError(f"{value} is out of range")
+    return elapsed_ns, has_zone
+
+
+def _as_json_texts(values: list[Any], column_type: ColumnType) -> list[str | None]:
+    """Encode even the strings, so that "1" differs from the number."""
+    if column_type == "json[text]":
+        values = typed_value(values, [column_type])
+    return [None if value is None else encode_exactly(value).decode() for value in values]
+
+
+def _needs_no_check(values: list[Any], arrow_type: ArrowType) -> bool:
+    """Whether all the typed values have the one class that pyarrow stores unchanged in this type, or refuses."""
+    classes = set(map(type, values)) - {NoneType}
+    if pyarrow.types.is_list(arrow_type) and classes == {list}:
+        items = list(chain.from_iterable(filter(None, values)))
+        return _needs_no_check(items, arrow_type.value_type)
+    if pyarrow.types.is_timestamp(arrow_type):
+        is_exact = arrow_type.unit == "us" and classes == {datetime}
+        return is_exact and zone_flags(filter(None, values)) == {bool(arrow_type.tz)}
+    if pyarrow.types.is_decimal(arrow_type):
+        return classes <= {Decimal}
+    return classes <= {_NATIVE_CLASSES.get(arrow_type)}
+
+
+def _converter(arrow_type: ArrowType) -> Converter:
+    is_nested = pyarrow.types.is_nested(arrow_type)
+    convert = _nested_converter(arrow_type) if is_nested else _scalar_converter(arrow_type)
+    return lambda value: None if value is None else convert(value)
+
+
+def _nested_converter(arrow_type: ArrowType) -> Converter:
+    if pyarrow.types.is_map(arrow_type):
+        convert_key = int if pyarrow.types.is_integer(arrow_type.key_type) else str
+        convert_item = _converter(arrow_type.item_type)
+        return lambda value: [(convert_key(key), convert_item(item)) for key, item in _checked(value, dict).items()]
+    if pyarrow.types.is_list(arrow_type):
+        convert_item = _converter(arrow_type.value_type)
+        return lambda value: list(map(convert_item, _checked(value, list)))
+    converters = {field.name: _converter(field.type) for field in arrow_type}
+    return lambda value: {name: converters[name](member) for name, member in _checked(value, dict).items()}
+
+
+def _scalar_converter(arrow_type: ArrowType) -> Converter:
+    if pyarrow.types.is_int64(arrow_type):
+        return _as_integer
+    if pyarrow.types.is_float64(arrow_type):
+        return _as_float
+    if pyarrow.types.is_decimal(arrow_type):
+        return _as_decimal
+    if pyarrow.types.is_timestamp(arrow_type):
+        return partial(_as_timestamp, arrow_type)
+    if pyarrow.types.is_time(arrow_type):
+        return _as_time
+    if arrow_type == pyarrow.string():
+        return lambda value: str(_checked(value, str, UUID))
+    if arrow_type == TYPE_OF_KIND["uuid"]:
+        return lambda value: _checked(value, UUID).bytes
+    classes = [cls for cls, kind in KIND_OF_CLASS.items() if kind in TYPE_OF_KIND and TYPE_OF_KIND[kind] == arrow_type]
+    return lambda value: _checked(value, *classes)
+
+
+def _as_integer(value: Any) -> int:
+    if type(value) is int:
+        return value
+    integer = int(value)
+    if _checked(value, float, Decimal) != integer:
+        raise ValueError(f"{value} is not an integer")
+    return integer
+
+
+def _as_float(value: Any) -> float:
+    if type(value) is float:
+        return value
+    number = _checked(value, int, Decimal)
+    if math.isfinite(number) and (fits_float(number) or is_printed_float(str(number))):
+        return float(number)
+    raise ValueError(f"{value} has too many digits")
+
+
+def _as_decimal(value: Any) -> Decimal:
+    """The digits need no check, because pyarrow refuses to round a Decimal."""
+    return Decimal(str(_checked(value, int, float, Decimal)))
+
+
+def _as_timestamp(arrow_type: ArrowType, value: Any) -> Any:
+    if arrow_type.unit == "ns":
+        stored, has_zone = to_nanoseconds(value)
+    else:
+        stored = _checked(value, datetime)
+        has_zone = value.tzinfo is not None
+    if has_zone != bool(arrow_type.tz):
+        raise ValueError(f"{value} {'has a' if has_zone else 'has no'} time zone")
+    return stored
+
+
+def _as_time(value: Any) -> Any:
+    if zone := _checked(value, time).tzinfo:  # Arrow's times of day have none
+        raise ValueError(f"{zone!r:.60} has another type")
+    return value
+
+
+def _checked(value: Any, *classes: type) -> Any:
+    if type(value) not in classes:
+        raise ValueError(f"{value!r:.60} has another type")
+    return value
