@@ -282,7 +282,7 @@ class RangeReader:
         else:
             lines, records = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
             if not (sends_tables and lines):
-                messages = chunks.as_chunk(list(records), reader, self.format, constants)
+                messages = chunks.file_and_failures(records, reader, self.format, constants)
                 return _Chunk(Block(list(lines[:1]) * len(messages), messages), len(lines) - len(messages))
             line, chunk = lines[0], chunks.chunk_of_text(records, name, lines, reader, constants, self._types)
         if chunk.table is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import csv
 import io
+from itertools import chain
 from typing import Any, Mapping, NamedTuple, Sequence
 
 import msgspec
@@ -36,6 +37,9 @@ little, and its result is often many times its size, as when texts get vectors.
 """
 
 ROW_FORMATS = ("csv", "jsonl", "parquet")
+"""The formats whose records have columns."""
+
+_RecordsByLine = dict[int, bytes | Unreadable]
 
 
 class TableChunk(NamedTuple):
@@ -60,7 +64,9 @@ def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | N
     """Return the most records in a message, or None if each record is a message of its own."""
     if format == "whole":
         return None
-    return options.chunk or (DEFAULT_TABLE_ROWS if sends_tables(format, types) else None)
+    if options.chunk:
+        return options.chunk
+    return DEFAULT_TABLE_ROWS if sends_tables(format, types) else None
 
 
 def parquet_chunk_bytes(options: ReadOptions, reader: ParquetRows) -> int:
@@ -74,22 +80,22 @@ def parquet_chunk_bytes(options: ReadOptions, reader: ParquetRows) -> int:
     return CHUNK_BYTES
 
 
-def as_chunk(
-    records: list[bytes | Unreadable], reader: Reader | None, format: Format, constants: Mapping[str, Any]
+# -- chunks as small files --------------------------------------------------------------------------------------------
+
+
+def file_and_failures(
+    records: Sequence[bytes | Unreadable], reader: Reader | None, format: Format, constants: Mapping[str, Any]
 ) -> list[bytes | Unreadable]:
     """Return the records that were read last as one small file, followed by those that are unreadable."""
-    failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
-    if len(failures) == len(records):
-        return failures
-    if isinstance(reader, ParquetRows):
-        return [parquet_file_of(reader.last_rows(len(records)), constants)]
     readable = [record for record in records if isinstance(record, bytes)]
-    if format != "csv":
-        return [b"\n".join([*readable, b""]), *failures]
-    rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
-    names = list({name: None for row in rows for name in row})
-    csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
-    return [text.getvalue().encode(), *failures]
+    failures = [record for record in records if isinstance(record, Unreadable)]
+    if not readable:
+        return list(failures)
+    if isinstance(reader, ParquetRows):  # which can hold the rows that JSON cannot
+        return [parquet_file_of(reader.last_rows(len(records)), constants)]
+    if format == "csv":
+        return [_csv_file_of(readable), *failures]
+    return [b"\n".join([*readable, b""]), *failures]
 
 
 def parquet_file_of(table: Any, constants: Mapping[str, Any]) -> bytes:
@@ -99,13 +105,29 @@ def parquet_file_of(table: Any, constants: Mapping[str, Any]) -> bytes:
     return as_parquet_file(with_constants(table, constants))
 
 
+def _csv_file_of(records: Sequence[bytes]) -> bytes:
+    rows = [msgspec.json.decode(record) for record in records]
+    header = list(dict.fromkeys(chain.from_iterable(rows)))
+    text = io.StringIO()
+    writer = csv.writer(text)
+    writer.writerow(header)
+    for row in rows:
+        writer.writerow([as_text(row.get(name)) for name in header])
+    return text.getvalue().encode()
+
+
+# -- chunks as tables -------------------------------------------------------------------------------------------------
+
+
 def chunk_of_parquet(
     table: Any, file: str, first_row: int, constants: Mapping[str, Any], types: JobTypes
 ) -> TableChunk:
+    """Prepare rows of a Parquet file for the function, with a column for each constant."""
     from palm.connectors.files.source.table_chunks import with_constants  # imports pyarrow
 
-    id = f"{encodable(file)}:{first_row}-{first_row + len(table) - 1}"
-    return TableChunk(_for_parameter(with_constants(table, constants), types), [], [id])
+    last_row = first_row + len(table) - 1
+    table = _for_parameter(with_constants(table, constants), types)
+    return TableChunk(table, [], [f"{encodable(file)}:{first_row}-{last_row}"])
 
 
 def chunk_of_text(
@@ -118,31 +140,20 @@ def chunk_of_text(
 ) -> TableChunk:
     """Convert rows of CSV or JSON Lines, which have the columns of `constants` already."""
     import_pyarrow()
-    from palm.connectors.files.source.table_chunks import table_of_records  # imports pyarrow
-
-    name, by_line = encodable(file), dict(zip(lines, records, strict=True))
-    columns: dict[str, ColumnType] = {column: type_of_values([value]) for column, value in constants.items()}
-    if isinstance(reader, CsvRows):
-        columns |= {column: found or "string" for column, found in reader.types.items()}
-
-    def convert_readable() -> Any:
-        readable = [record for record in by_line.values() if isinstance(record, bytes)]
-        return _for_parameter(table_of_records(readable, columns), types) if readable else None
-
+    name = encodable(file)
+    columns = _known_columns(reader, constants)
+    by_line = dict(zip(lines, records, strict=True))
     try:
-        table = convert_readable()
-    except ValueError:
-        for line, record in by_line.items():
-            try:
-                if isinstance(record, bytes):
-                    table_of_records([record], columns)
-            except ValueError as error:
-                assert isinstance(record, bytes), "only these are converted"
-                by_line[line] = Unreadable(f"{name}, line {line}: cannot be a row of a table: {error}", record)
-        table = convert_readable()
+        table = _table_of_readable(by_line, columns, types)
+    except ValueError:  # converting each row alone is slow, so it waits until one has failed
+        by_line |= _find_unfit_rows(by_line, name, columns)
+        table = _table_of_readable(by_line, columns, types)
+
     failures = {line: record for line, record in by_line.items() if isinstance(record, Unreadable)}
-    ids = [] if table is None else [f"{name}:{lines[0]}-{lines[-1]}"]
-    return TableChunk(table, list(failures.values()), ids + [f"{name}:{line}" for line in failures])
+    ids = [f"{name}:{line}" for line in failures]
+    if table is not None:
+        ids.insert(0, f"{name}:{lines[0]}-{lines[-1]}")
+    return TableChunk(table, list(failures.values()), ids)
 
 
 def payload_of(table: Any) -> bytes:
@@ -152,6 +163,40 @@ def payload_of(table: Any) -> bytes:
     is_small = size_bytes < CHUNK_BYTES // 16
     has_huge_row = size_bytes > (WIDE_CHUNK_FACTOR + 1) * CHUNK_BYTES
     return encode_table(table, compress=not is_small and not has_huge_row)
+
+
+def _known_columns(reader: Reader | None, constants: Mapping[str, Any]) -> dict[str, ColumnType]:
+    """Return the types that do not depend on a chunk's values: those of the folders' columns, and of CSV."""
+    columns = {name: type_of_values([value]) for name, value in constants.items()}
+    if isinstance(reader, CsvRows):
+        for name, declared in reader.types.items():
+            columns[name] = declared or "string"
+    return columns
+
+
+def _table_of_readable(records: _RecordsByLine, columns: Mapping[str, ColumnType], types: JobTypes) -> Any:
+    """Return None if no record is readable. Raises ValueError if one does not fit into a table."""
+    from palm.connectors.files.source.table_chunks import table_of_records  # imports pyarrow
+
+    readable = [record for record in records.values() if isinstance(record, bytes)]
+    if not readable:
+        return None
+    return _for_parameter(table_of_records(readable, columns), types)
+
+
+def _find_unfit_rows(records: _RecordsByLine, file: str, columns: Mapping[str, ColumnType]) -> _RecordsByLine:
+    """Return an `Unreadable` for each record that no table can hold."""
+    from palm.connectors.files.source.table_chunks import table_of_records  # imports pyarrow
+
+    unfit: _RecordsByLine = {}
+    for line, record in records.items():
+        if isinstance(record, Unreadable):
+            continue
+        try:
+            table_of_records([record], columns)
+        except ValueError as error:
+            unfit[line] = Unreadable(f"{file}, line {line}: cannot be a row of a table: {error}", record)
+    return unfit
 
 
 def _for_parameter(table: Any, types: JobTypes) -> Any:

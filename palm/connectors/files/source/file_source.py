@@ -177,7 +177,7 @@ class FileSource:
             records, _ = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
             origins = dict(islice(self._origins(0), 1))
             if not (as_table and records):
-                messages = chunks.as_chunk(records, reader, self._format, constants)
+                messages = chunks.file_and_failures(records, reader, self._format, constants)
                 return self._chunk_batch(messages, None, origins)
             lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
             chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
