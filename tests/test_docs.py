@@ -178,8 +178,9 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
         variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
         done = forked.run(client, env=variables, capture_output=True, text=True)
         [file_job] = [text for text in blocks(ROOT / "README.md", "sh") if "palm job" in text]
-        script = file_job.replace("palm job", '"$0" -m palm job')
-        subprocess.run(["sh", "-ec", script, sys.executable], env=variables, cwd=tmp_path, check=True)
+        script = file_job.replace("palm job", 'exec "$0" -m palm job')  # it must be this process's child
+        job = subprocess.run(["sh", "-ec", script, sys.executable], env=variables, cwd=tmp_path, capture_output=True)
+        assert job.returncode == 0, job.stderr.decode()
     assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\nLATER\n", "")
     written = "".join(file.read_text() for file in tmp_path.glob("out/*.jsonl"))
     assert sorted(written.split()) == ['"HELLO"', '"WORLD"']
