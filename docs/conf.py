@@ -16,6 +16,7 @@ html_show_copyright = False
 include_patterns = [
     "*.md",
     "docs/*.md",
+    "docs/reference/*.md",
     "docs/internals/*.md",
     *(f"{folder}/README.md" for folder in ("examples", "java", "javascript", "protos")),
 ]

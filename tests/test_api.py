@@ -1,4 +1,4 @@
-"""Every public class, function and method has a complete docstring, so that docs/api.md is a complete reference."""
+"""Every public class, function and method has a complete docstring, so that the reference is complete."""
 
 from __future__ import annotations
 
@@ -88,10 +88,11 @@ def test_a_public_name_without_a_topic_is_reported() -> None:
 
 
 def test_every_public_name_has_one_entry() -> None:
-    assert sorted(re.findall(r"(?m)^### ([\w.]+)$", api.text())) == sorted(api.public_values())
+    text = "".join(text for page, text in api.pages().items() if page.stem in api.TOPICS)
+    assert sorted(re.findall(r"(?m)^## ([\w.]+)", text)) == sorted(api.public_values())
 
 
-def test_names_for_the_next_release_can_be_read_from_the_page() -> None:
+def test_names_for_the_next_release_are_those_of_the_reference() -> None:
     recorded = {line.partition("(")[0] for line in documented_names()}
     assert {"palm.Client.call", "palm.BadRequest", "palm.django.task", "palm.testing.explore"} <= recorded
 

@@ -215,9 +215,9 @@ def test_example_of_the_page_on_simulated_services_passes() -> None:
     space["test_a_cached_price_is_served_while_the_catalog_is_down"]()
 
 
-def test_api_page_is_up_to_date() -> None:
-    """Regenerate it with `python tools/api.py`."""
-    assert (ROOT / "docs/api.md").read_text(encoding="utf-8") == api.text()
+def test_generated_pages_are_up_to_date() -> None:
+    """Regenerate them with `python -m tools.api`."""
+    assert [name_of(page) for page, text in api.pages().items() if page.read_text(encoding="utf-8") != text] == []
 
 
 # -- scenarios --------------------------------------------------------------------------------------------------------
@@ -240,7 +240,7 @@ def schema_terms(shape: object) -> set[str]:
 
 def test_reference_documents_the_whole_schema_of_scenarios() -> None:
     """Every key, action, check and event is mentioned."""
-    section = _BLOCK.sub("", api.text()).partition("\n## Scenario files\n")[2]
+    section = prose(api.REFERENCE / "scenarios.md")
     mentioned = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", section))))
     assert schema_terms(schema()) - mentioned == set()
 
@@ -333,7 +333,8 @@ def test_troubleshooting_explains_every_exported_exception() -> None:
 
 def test_exceptions_that_the_manual_names_can_be_imported_from_palm() -> None:
     """Internals pages do not count, because users do not catch what only they name."""
-    manual = "\n".join(page.read_text(encoding="utf-8") for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
+    pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *api.REFERENCE.glob("*.md")]
+    manual = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     named = set(re.findall(r"(?:`|palm\.|errors\.|except )(\w+)", manual))
     exceptions = {name for name, value in vars(palm.errors).items() if is_exception_of_palm(value)}
     assert "BadRequest" in named & exceptions

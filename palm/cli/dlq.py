@@ -1,11 +1,4 @@
-"""`palm dlq`: list, show, replay or purge the dead letters that clients have saved on this machine or in a journal.
-
-### palm dlq
-
-A dead letter has the message's payload, headers, route and attempts. If the client's journal cannot be written, the
-letter goes to the local file instead. With `--journal URL`, the command reads both, and adds 1,000,000,000 to the ids
-of those in the file. Beyond 10,000 letters or 256 MiB, the oldest are deleted.
-"""
+"""`palm dlq`: list, show, replay or purge the dead letters that clients have saved on this machine or in a journal."""
 
 from __future__ import annotations
 
@@ -32,7 +25,7 @@ from palm.client.client import Client
 from palm.client.connection import dead_letters_in
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
-from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
+from palm.messaging.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, route_as_json
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -67,7 +60,9 @@ def _add_store_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_location_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--dlq", default="", metavar="DIR", help=f"dead-letter directory (default: {default_folder()})")
+    parser.add_argument(
+        "--dlq", default="", metavar="DIR", help="dead-letter directory (default: $PALM_DLQ, then ~/.local/state/palm)"
+    )
     add_journal_option(parser, "journal to read in addition to the default directory")
 
 

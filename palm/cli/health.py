@@ -1,12 +1,4 @@
-"""`palm health`: a health check that reports through its exit code, for containers and service managers.
-
-### palm health
-
-The command checks the instances on this machine that have the same user and `TMPDIR` as it has. It exits with 1 if
-there are none, or if one of them does not answer, is draining, has a function that [hangs](functions.md#timeouts), or
-has credentials that etcd rejects. With `--ready`, it also fails if one of the server's health checks does, or if an
-instance cannot register again or claim tasks. A busy instance is healthy.
-"""
+"""`palm health`: a health check that reports through its exit code, for containers and service managers."""
 
 from __future__ import annotations
 

@@ -1,14 +1,4 @@
-"""`palm job`: send each input line as a message, and print each result on its own line as it arrives.
-
-### palm job
-
-Without `--name`, the command reads UTF-8 or UTF-16 lazily, with any line endings, and strips a byte order mark. Bytes
-that are not valid text pass through unchanged, and an oversized line fails alone. If `--header` repeats a name, the
-last value wins.
-
-A named job can read standard input if you supply the same lines each time. Without `--out`, `--table` or `--direct`, it
-prints its results in input order at the end.
-"""
+"""`palm job`: send each input line as a message, and print each result on its own line as it arrives."""
 
 from __future__ import annotations
 

@@ -1,20 +1,4 @@
-"""Options and argument types shared by several subcommands.
-
-### Connecting to etcd
-
-PALM is tested against etcd 3.4.23, 3.5.1 and 3.5.30. Each process renews a lease of 5 s every 1.5 s, or every 2.5 s
-while idle. After etcd has been restored, each instance replaces a record that the backup has brought back within about
-ten seconds.
-
-Without `--ca`, an `https://` endpoint is verified with the system's root certificates, or with those in `SSL_CERT_FILE`
-and `SSL_CERT_DIR`. Certificates are read again on reconnection, so renewing them needs no restart.
-
-A login with `--user` costs etcd 0.1 s of CPU time. After a restart of etcd, allow one core 10 s for every 100
-processes.
-
-With etcd 3.4 and 3.5, the warning about the quota needs `/metrics` on etcd's client port, so a proxy must not block
-that path.
-"""
+"""Options and argument types shared by several subcommands."""
 
 from __future__ import annotations
 

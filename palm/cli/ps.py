@@ -1,22 +1,4 @@
-"""`palm ps`: lists the instances in the cluster and their states.
-
-### palm ps
-
-The command marks each server's `leader`, and the `worker` instances of a parallel server. In `--json`, a leader that
-manages only a store has the role `keeper`, and one without workers is `alone`.
-
-| State | Meaning |
-|---|---|
-| `idle`, `working` | it has no messages, or has some |
-| `busy` | one function call, or one split of a direct job, has run for more than a second |
-| `draining` | it is finishing its messages before it exits |
-| `unhealthy` | its health check fails, a function hangs past its timeout, or it cannot claim tasks |
-| `stuck` | its process is alive but does not answer, usually because a function holds the GIL |
-| `unreachable` | it is still registered, but cannot be reached |
-| `refuses` | it rejects the connection, for example because its release is incompatible |
-
-The unaffected functions of an unhealthy instance keep running.
-"""
+"""`palm ps`: lists the instances in the cluster and their states."""
 
 from __future__ import annotations
 

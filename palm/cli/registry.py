@@ -1,10 +1,4 @@
-"""`palm registry`: serves etcd's API from memory, for development. Nothing is saved when it exits.
-
-### palm registry
-
-The development registry compacts itself and has a quota of 256 MiB. When a `palm run` that started it stops, another
-`palm run` on the machine takes over within a second.
-"""
+"""`palm registry`: serves etcd's API from memory, for development. Nothing is saved when it exits."""
 
 from __future__ import annotations
 

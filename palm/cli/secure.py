@@ -1,29 +1,4 @@
-"""`palm secure`: switches a cluster's security on and off, and manages who has access.
-
-### palm secure
-
-If an instance does not switch in time, `palm secure on` fails and names it. The command undoes its own change if the
-whole cluster was open before. A server that was secure stays secure.
-
-Each role of `palm secure roles` may write these keys under `/palm/NAMESPACE/`:
-
-| Role | Writable keys |
-| --- | --- |
-| `call` | `clients/` |
-| `serve` | `clients/`, `instances/SERVER/`, `callers/SERVER/`, `rates/SERVER/`, the server's own keys |
-| `operate` | `clients/`, `operators/` |
-
-Users who can write the same keys can delete each other's records, and so disconnect each other. That write access does
-not let them impersonate each other.
-
-`palm secure revoke` leaves the etcd user and its other roles, and also works for a deleted user. It holds a [roll
-call](internals/security.md#revocation). A legitimate process that misses `--wait` is removed too, but registers again
-about three seconds after it resumes, and its jobs continue. etcd keeps existing watches open, so a revoked process may
-still see names and addresses.
-
-From releases 3.4.42, 3.5.28 and 3.6.9 on, etcd checks a process's credentials each time the process renews its lease.
-With older releases, a process whose password has changed stays registered, but can no longer read or write keys.
-"""
+"""`palm secure`: switches a cluster's security on and off, and manages who has access."""
 
 from __future__ import annotations
 

@@ -1,15 +1,4 @@
-"""Limits shared by several parts of PALM. A limit used by one module is defined in that module.
-
-### Sizes and names
-
-| Item | Limit |
-| --- | --- |
-| the name of a server, function or namespace | 1 to 128 ASCII letters, digits, `_` and `-` |
-| the name of a client, named job or schedule | 128, 200 and 400 characters |
-| the id or key of a task | 500 characters |
-| the route of a task on PostgreSQL | about 2,500 characters, or more if its names repeat |
-| an exception's text and traceback | cut in the middle at 8 KiB and 32 KiB |
-"""
+"""Limits shared by several parts of PALM. A limit used by one module is defined in that module."""
 
 from __future__ import annotations
 

@@ -34,26 +34,6 @@ class Window:
     window includes its start time but not its end time. An event can be in at most 1,000 sliding windows. Changes to
     `late`, `idle` and `ahead` take effect at the job's next start.
 
-    **Silence.** Only time spent waiting for the source counts towards `idle`, and records that an earlier stage drops
-    are not events. A partition stops holding the watermark once it has been read to its end and has had no event for
-    `idle` seconds, or for 5 seconds if `idle` is not set or it has never had one. A Kafka partition counts only while
-    its broker confirms the end, and again from 5 seconds after an outage. An outage is noticed within about a second,
-    which `late` should cover.
-
-    Your own source can report partitions with `RecordBatch`. If it returns empty batches promptly, a `read` that takes
-    over two seconds counts as an outage, for up to 15 minutes. The files of a `Files` source are read one after
-    another, and their windows stay open until the last file passes them. `idle` does not apply to files.
-
-    **Chains.** A stage is not idle while an earlier windowed or timed stage holds events, or timers for an `on_due`. It
-    still closes the windows that the next results cannot reach, allowing for its `late`, if it can predict their times.
-    That takes two results, no keyed stage in between, and a `time` that has always been within the earlier window, its
-    end included, or no earlier than the `now` of the earlier timed stage.
-
-    An earlier stage may hold events forever, so the wait ends after 15 minutes plus the sizes of the windows and this
-    one's `late`. It does not end while an earlier window has `idle`, or is known to belong in an open window. A
-    `TimedServer` without `time` holds a later stage only for timers that are due within 15 minutes plus that stage's
-    window and `late`.
-
     Attributes:
         size: The length of a window, in seconds of event time.
         step: The seconds between the starts of two windows. By default the step equals `size`, which gives
@@ -70,6 +50,8 @@ class Window:
 
     Example:
         window = Window(60, step=10, late=5, idle=30)
+
+    See docs/reference/stream-rules.md#watermarks-and-idle-sources for the details of `idle`.
     """
 
     size: float

@@ -1,35 +1,4 @@
-"""The gateway's aiohttp application: its routes, the token scope that each requires, and its middleware.
-
-### Gateway routes
-
-`ROUTE` is `SERVER.FUNCTION`, or several of them separated by commas. The scope says which
-[token](gateway.md#authentication) a request needs. The built-in functions for a server's logs, statistics and store
-need the token of `--token-file`.
-
-| Route | Purpose | Scope |
-| --- | --- | --- |
-| `POST /call/ROUTE`, `/job/ROUTE`, `/stream/ROUTE`, `/enqueue/ROUTE` | send work | call |
-| `GET /stream` | the WebSocket for [client libraries](languages.md) | call |
-| `GET /tasks/ID`, `/tasks/ID/result` | a task's status and result | call or operate |
-| `POST /tasks/ID/cancel`, `/tasks/ID/replay`, `DELETE /tasks/ID` | cancel, replay or delete a task | call or operate |
-| `GET /tasks` | the newest tasks, filtered by `id`, `state`, `server`, `function` and `limit` | read |
-| `POST /tasks/cancel` | cancel the tasks that match `state`, `server` and `function` | operate |
-| `POST /tasks/pause`, `/tasks/resume` | pause or resume a `target`, or all tasks | operate |
-| `PUT /schedules/NAME` | create or replace a schedule | call |
-| `DELETE /schedules/NAME` | delete a schedule | call or operate |
-| `GET /schedules`, `/instances`, `/jobs` | lists, the last two as in `palm ps --json` and `palm why --json` | read |
-| `GET /metrics`, `/events`, `/hour`, `/task` | Prometheus metrics, and the dashboard's data | read |
-| `GET /instances/ID/logs` | an instance's last 50 log records | operate |
-| `POST /instances/ID/drain`, `/jobs/CLIENT/NUMBER/cancel` | drain an instance, or cancel a job | operate |
-| `GET` or `DELETE /dead-letters/ID`, `POST /dead-letters/ID/replay` | read, delete or replay a dead letter | operate |
-| `GET /openapi.json` | the OpenAPI document | any token |
-| `GET /`, `/healthz` | the dashboard, and the liveness probe | no token |
-| `GET /readyz` | 200 once the registry has answered, even if it fails later | no token |
-
-The header `Palm-Affinity` works for calls and streamed results, also as gRPC metadata. Jobs and tasks refuse it. The
-OpenAPI document gives each result the media type of its encoding, but the actual response always has
-`Content-Type: application/octet-stream`.
-"""
+"""The gateway's aiohttp application: its routes, the token scope that each requires, and its middleware."""
 
 from __future__ import annotations
 

@@ -2,18 +2,6 @@
 
 Each request reserves memory before it buffers anything. If the memory budget is exhausted, the request waits, and the
 gateway stops reading from its connection. The request is rejected if no memory is released in time.
-
-### Gateway memory
-
-The gateway reserves part of `--buffer-memory` for an HTTP request before it reads the body. If no memory is free, the
-request waits for up to 10 s and then gets status 503. A quarter of the memory is kept for requests under 1 MiB, so
-large uploads do not block small calls. The more jobs are running, the fewer messages a new job may have in flight.
-
-The gateway can exceed the limit when it learns a size only after receiving the data. A WebSocket connection or gRPC job
-can exceed it by one message, and a new job until its first results show their size. WebSocket and gRPC calls that do
-not fit fail with `Overloaded`. Once unread results total twice the limit, further large ones fail with `ResultDropped`.
-
-A client that stops reading a result for 60 s is disconnected.
 """
 
 from __future__ import annotations

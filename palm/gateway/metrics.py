@@ -1,30 +1,4 @@
-"""`GET /metrics`: the cluster's metrics in Prometheus' text format. docs/monitoring.md describes each metric.
-
-### How metrics are collected
-
-Each client reports at most once a second to an instance that it is connected to. A client without connections writes to
-etcd instead, within seconds when a job appears or stalls, and otherwise at most every 30 s. The gateway polls the
-instances every five seconds and on each request, and reads the size of etcd's database once a minute. While etcd is
-unavailable, it still reports on the instances that it is connected to. `palm_instances` is 0 for a server that is gone.
-
-Counters start at 0 and never decrease. A client's last report is lost if the client is killed, exits without a
-connection, or reported to an instance that exits before the next poll. Beyond 200 routes in a client, or 1,000 in the
-gateway, routes appear as `(other)`. A route's label is cut at 300 characters.
-
-In the function metrics, a message that runs twice counts twice, and each message of a batch counts the whole batch's
-time. Messages that wait in their sender count as backlog instead of queue time. A direct job's rows count under their
-function's name, and its splits are not counted. For a Django task, `function` is its dotted name. Each bucket of
-`palm_message_seconds` is twice as wide as the last.
-
-### The backlog
-
-The backlog includes waiting calls, a job's unsent input, and messages that are queued in the previous stage or in a
-leader. A generator's length is unknown, so while a server has no instance, such a job counts as one message. A message
-in a client counts for every server on its route, so set each stage's threshold in proportion to its throughput.
-
-Tasks are not part of the backlog. The states of `palm_tasks` are `waiting`, `delayed`, `running`, `done`, `failed` and
-`cancelled`. A task is `waiting` if it could start, even if its last worker died.
-"""
+"""`GET /metrics`: the cluster's metrics in Prometheus' text format. docs/monitoring.md describes each metric."""
 
 from __future__ import annotations
 

@@ -1,19 +1,4 @@
-"""`GET /`: the dashboard, served as a single document that loads nothing from elsewhere.
-
-### The dashboard
-
-The browser tab shows the number of problems, and the page turns grey if it loses its connection to the gateway. A
-history of the last hour is kept in `PALM_DLQ` across restarts. With millions of tasks or late events, the journal's
-sections update less often, so that counting does not load the database.
-
-The *bottleneck* of a route is the function with the longest queue, or the busiest one if the waiting messages are all
-still in the clients. If that function spends most of its time in a nested call, the function that it calls is shown
-instead. A job has a progress bar only if its input has a length.
-
-Each task's id links to its own page, `/#task/ID`, with its progress, worker, tries, payload and result.
-
-If the gateway has tokens, the page asks for one. A read-only token hides logs, payloads and the action buttons.
-"""
+"""`GET /`: the dashboard, served as a single document that loads nothing from elsewhere."""
 
 from __future__ import annotations
 

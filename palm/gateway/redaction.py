@@ -1,12 +1,6 @@
 """Hides the values that error texts quote from clients that have only the read token.
 
 Errors quote keys, cells and results to help the owner of the data, and those of older releases quote whole payloads.
-
-### Gateway read token
-
-The read token sees no payloads. It does see a task's id and `key`, and the numbers and field names of its progress, but
-not the texts. In error texts it sees "…" in place of each quoted value. Values that your own exceptions include without
-quotes remain visible, and so do the dict keys in a field's path.
 """
 
 from __future__ import annotations

@@ -1,22 +1,6 @@
 """Applies the `callers=` option of functions to the tasks and schedules that the gateway accepts or gives access to.
 
 A server checks calls itself. It cannot check a task, because it dispatches tasks with its own permissions.
-
-### Gateway tasks and `callers`
-
-In a secure cluster, a server cannot apply `callers=` to a task, because it starts the task itself. The gateway applies
-it instead, using the options that the server published when it was last running. A gateway that starts while the server
-is down does not know them.
-
-| Request | If `callers=` excludes the gateway | If the options are unknown |
-| --- | --- | --- |
-| enqueue or replay a task, or create a schedule | 403 | 503 |
-| read, cancel or delete a task, or name it in `after` | 403 | allowed |
-| replace or delete an existing schedule | 403 | the existing schedule is not checked |
-
-The last two rows keep results readable while a server is down. They restrict only the call token: the operator token,
-and a gateway without tokens, keep their rights. A replay is also checked for each dependent task that it would revive.
-With `--user` or `--cert`, the first row gets 503 until the gateway has reached etcd.
 """
 
 from __future__ import annotations

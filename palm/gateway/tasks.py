@@ -1,29 +1,4 @@
-"""The HTTP routes for background tasks and their cron schedules.
-
-### Gateway tasks
-
-`POST /enqueue/ROUTE` has the optional parameters `id`, `delay` (seconds), `at` (ISO 8601 with a time zone), `expires`
-(either form), `key`, `limit`, `unique`, `after` (an id; repeat it for each task), `when` and `keep` (seconds). The
-header `Idempotency-Key` can replace `id`, and headers such as `Palm-Priority` work as for calls. The task's URL is in
-the body and in the `Location` header.
-
-`when` is `done`, `failed` or `ended`. A word like the last two, such as `failure`, gets status 400. Without `after`, or
-with any other value, it is ignored with a warning.
-
-If an id is repeated with another route, the status is 422. If `id` or `unique` returns a task with another payload or
-other `--forward-header` values, the response has a JSON `warning` and a `Palm-Warning` header. With only an `id`, a
-header that you omit is not compared. Ignored parameters, such as `priority`, are reported in the same way, and logged.
-
-`GET /tasks/ID` returns the task's `state`, `progress` and timestamps. A finished task also has an `error`, or its
-`results` if they are under 64 KiB, and otherwise their `result_sizes`. For an unfinished task, `detail` says what it is
-waiting for.
-
-`GET /tasks/ID/result` separates several results by newlines. The status is 202 while the task is unfinished, 410 if it
-was cancelled, and 504 if it did not start before its `expires`. It is 404 once the task's `keep` has passed.
-
-`PUT /schedules/NAME?cron=...&route=...&timezone=...&overlap=false` creates or replaces a
-[schedule](tasks.md#schedules). The body is each task's payload.
-"""
+"""The HTTP routes for background tasks and their cron schedules."""
 
 from __future__ import annotations
 

@@ -3,31 +3,6 @@
 The gateway can send results while it is still receiving the body, but many clients and proxies do not support that.
 nginx and Traefik stop forwarding a body once the response has started, and Python's `requests` reads nothing until it
 has sent everything. For such senders, the body is first spooled to a temporary file.
-
-### Gateway jobs
-
-In a JSON array, a string element is sent as its text, and any other element as JSON. An element may be nested 900
-levels deep. A result that is not UTF-8 is in `base64` instead of `text`. A reduction's results belong to no single
-message, so there `message` is the index of the result, or null if the result is an error.
-
-Among `Accept` types of equal quality, the more specific one wins, and then the first, so axios gets JSON lines.
-
-The body of any request may have the `Content-Encoding` `gzip` or `deflate`. Text and JSON bodies that declare a charset
-are converted to UTF-8. A truncated or corrupt body gets status 400. If its job has already started, the job ends with
-an error after the complete lines.
-
-Many HTTP clients and proxies cannot receive a response while they are still sending, so the gateway may spool a job's
-body to a file in `TMPDIR` before it starts the job:
-
-| Request | When the job starts |
-| --- | --- |
-| chunked, as from `curl -T -`, or with `?duplex=true` | at once |
-| with `Content-Length` or `Connection: close` | when the body ends, pauses for 2 s or fills the spool |
-| through a proxy, or with `?duplex=false` | when the body ends |
-
-The gateway recognizes a proxy by HTTP/1.0, or by a header `Forwarded`, `X-Forwarded-*`, `X-Real-IP` or `Via`. All
-spooled bodies together may hold 1 GiB. A larger job gets status 413 behind a proxy, and otherwise needs a client that
-reads while it sends.
 """
 
 from __future__ import annotations

@@ -215,17 +215,7 @@ class NamedJobs:
         Raises:
             NoSuchJob: There is no job with this name.
 
-        **Reductions.** If the reduce function, `finish` or a later stage fails for a key, the messages stay unfinished.
-        The next run reduces them again, and writes the missing keys before it sends any retried messages. No key is
-        written if the failure comes before a second reduction, or if messages of a reduction with `every` have failed
-        too.
-
-        A table or compacted topic with a key accepts a retry only if all its keys are new, and the route has one
-        reduction, without `finish`. Otherwise the messages stay failed. A topic whose settings PALM may not read counts
-        as compacted.
-
-        If a message fails only while missing keys are computed, the other keys already include it, so its retry leaves
-        them out. With `every` or a second reduction, `run` refuses that retry.
+        See docs/reference/named-job-rules.md#retrying-a-reduction for the exact rules.
         """
         return int(self._shield(lambda: self._retry(name, late)))
 

@@ -3,22 +3,6 @@ faults.
 
 The mapping `FAULT_GENERATORS` has a generator function for each kind of fault. Each random fault is generated as a line
 of YAML and then parsed. Because the faults exist as YAML, a failing run can be saved as an ordinary scenario file.
-
-### Scenario `chaos`
-
-`chaos` generates a random script for each seed. If the jobs in `load` finish quickly, the first fault is timed to begin
-while one of their messages is being handled.
-
-| Key | Meaning | Default |
-| --- | --- | --- |
-| `mix` | actions and their weights, such as `{crash: 3, cut: 1}` | required |
-| `swarm` | whether each seed leaves out some of the actions | `true` |
-| `budget` | the most faults `at-once` and in `total`, and the least `gap` between them | 2, 8, 1s |
-| `until` | the time after which no fault begins | required |
-| `spare` | hosts, servers or `registry` to leave alone | none |
-
-`mix` accepts the network faults except `heal`; `crash`, `drain`, `freeze`, `busy`, `drift`, `jump-clock` and
-`disk-full`; and the registry faults except `registry.backup`, `registry.forget` and `registry.refuse`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,5 @@
 """Parses the probability distributions in scenario files, which are either a constant such as `4ms` or a mapping such
 as `{uniform: {low: 1ms, high: 5ms}}`.
-
-### Scenario units
-
-Quantities are written with their unit, as in `400us`, `1500ms`, `12s`, `2m`, `1h`, `100B`, `64KiB`, `1MB`, `10MiB/s`,
-`500/s` and `0.5%`. A *distribution* of times is a fixed time, or is `uniform` (from `low` to `high`), `normal` (`mean`,
-`deviation`), `lognormal` (`p50`, `p99`), a `mix` of `fixed` or other distributions by `weight`, or `empirical`, with a
-list of times or a file of one per line:
-
-```text
-{lognormal: {p50: 4ms, p99: 30ms}}
-{mix: [{weight: 9, fixed: 1ms}, {weight: 1, fixed: 1s}]}
-```
 """
 
 from __future__ import annotations

@@ -3,61 +3,6 @@
 
 To add a check, write a class, list it in `CHECKS` and `CHECKS_IN_PHASE`, and add its function to
 `palm.scenario.checks.evaluate`.
-
-### Scenario `expect`
-
-`expect` has three lists of checks. Those in `always` must pass at all times, those in `eventually` from some moment on,
-and those in `finally` at the end of the run.
-
-| `check` | Lists | Keys | Passes if |
-| --- | --- | --- | --- |
-| `conserved` | always, finally | `job` | every message is accounted for (checked in every run) |
-| `exactly-once` | finally | `job` | each result was delivered exactly once |
-| `at-most-once` | always, finally | `job` | no function ran twice for one message |
-| `results` | finally | `job`, `file` | the results are the lines of that file, in any order |
-| `in-order` | always, finally | `job` | results arrived in the order of their messages |
-| `per-key-order` | always, finally | `job` | the same is true among payloads with the same first word |
-| `bounded` | always | `what: main.in-flight`, `limit` | no more than `limit` messages were in flight |
-| `drained` | eventually, finally | `job`, `within`, `after` | no message is in flight |
-| `deadline-honest` | always, finally | `job`, `grace` | each message ended by its deadline, and none too early |
-| `latency` | finally | `job`, `p50`, `p99`, `outside` | latencies were that low, outside the listed steps |
-| `goodput` | finally | `job`, `least`, `during` | at least that many results arrived per second |
-| `no-orphans` | finally | none | no task, window, link, lease or state of a finished job was leaked |
-| `registered` | eventually | `servers`, `within`, `after` | all instances are running and registered |
-| `converged` | eventually | `within`, `after` | every process has an up-to-date view of the registry |
-| `stale-route` | always, finally | `within`, `server` | a deregistered instance handles no more messages |
-| `one-holder` | always, finally | `server`, `fenced` | only the latest leader acts |
-| `linearizable` | always, finally | `store`, `model: register` | that entry of `stores` has a linearizable history |
-| `custom` | finally | `run: "checks.py:function"` | your function returns nothing and raises no `AssertionError` |
-
-`deadline-honest` allows a message to expire early if it was rejected for [overload](load.md#overload). With `fenced`,
-`one-holder` also requires that workers ignore earlier leaders.
-
-A fault that affects nothing proves nothing, so it makes the run inconclusive. That is the default, `faults: must-bite`.
-To allow such faults, set `faults: may-miss`.
-
-A `custom` check fails by raising `AssertionError` or by returning a description of the problem.
-`history.received["main"]` lists what the caller of the job `main` received, in order. Each entry has a `sequence`, and
-a `result` or an `error`.
-
-`sometimes` lists events that must happen, and `never` lists events that must not. An entry has the form
-`{seen: redelivered, server: count, job: main, name: MARK, during: ID}`, in which only `seen` is required. `seen` can be
-any event that a `when` trigger accepts, or one of these:
-
-| Event | Meaning |
-| --- | --- |
-| `redelivered` | a client sent a message again (a leader that reassigns a dead worker's messages does not count) |
-| `remembered` | a duplicate was answered without running the function again |
-| `busy` | an overloaded instance rejected a message |
-| `failed`, `expired`, `dead-lettered` | a message ended without a result |
-| `stale` | an answer arrived that was no longer expected |
-| `absorbed`, `settled` | a message became part of a reduction's partial result, and that result was completed |
-| `started`, `crashed`, `stopped`, `suspended`, `resumed` | the state of an instance changed |
-| `led`, `deposed`, `obeyed` | an instance acted as leader, lost the leadership, or accepted work from a leader |
-| `refused` | a store refused an operation |
-| `cut-short` | an instance died while it was writing to disk |
-| `deregistered` | an instance's record left the registry |
-| `converged`, `diverged` | the processes' views began or ceased to match the registry |
 """
 
 from __future__ import annotations

@@ -1,27 +1,4 @@
-"""Parses a scenario's `load` block, which lists the jobs to run with their clients, messages, routes and rates.
-
-### Scenario `load`
-
-`load` is a list of jobs.
-
-| Key | Meaning |
-| --- | --- |
-| `id` | the job's name in steps and checks |
-| `client` | the host of its client |
-| `route` | a [route](clients.md#routes), such as `[clean.line, count.words]` |
-| `messages` | `count`, and one of `payload`, `file` and `sizes` |
-| `rate` or `window` | messages per second, or the number of messages in flight |
-| `clients` | the number of clients that each run this job |
-| `start` | the time at which the client starts |
-| `takes` | the time that the caller spends on each result |
-| `cpu` | the client's CPU time per `frame` and per `message` |
-| `ordered`, `deadline`, `at_most_once`, `priority` | as in `client.job` |
-| `calls` | `true` to send each message as a single call; `window` is then the number of callers |
-
-`payload` is `words`, `numbers`, or `"file.py:function"` for a function that takes a `random.Random` and yields bytes.
-`file` names a file with one message per line. With `sizes`, each message consists of random bytes, and `sizes` is the
-distribution of the message lengths.
-"""
+"""Parses a scenario's `load` block, which lists the jobs to run with their clients, messages, routes and rates."""
 
 from __future__ import annotations
 

@@ -1,20 +1,4 @@
-"""Defines the `Scenario` dataclass, whose fields are the top-level keys of a scenario file.
-
-### Scenario top-level keys
-
-`palm` is the format version, `scenario/1`. `name` and `about` say what the scenario proves. In `clock`, `limit` is the
-time at which the run ends, and `settle` is a period without faults before that, during which the cluster must recover.
-
-In `runs: {seeds: {pinned: [1, 2], sweep: 200}, worlds: [sim, real]}`, `pinned` lists the default seeds. pytest collects
-the file as one test for each of them, and `palm simulate` runs the first. `sweep` is the number of seeds that
-`palm simulate --base COMMIT` derives from a commit id, so that each commit tries new ones. `worlds` only records where
-the scenario is meant to run; `--world` chooses.
-
-`calibration` names a file from [`palm calibrate`](capacity.md). PALM adds `found` to a shrunk failure, with its
-`format`, the failed `check`, what that was a check `of`, and its `trace` hash.
-
-A file that a scenario names is looked up in the scenario's directory, and then in each parent directory in turn.
-"""
+"""Defines the `Scenario` dataclass, whose fields are the top-level keys of a scenario file."""
 
 from __future__ import annotations
 

@@ -1,14 +1,5 @@
 """Parses a scenario's `programs` block, which lists Python functions to run as client programs, for example to run a
 named job or to submit background tasks.
-
-### Scenario `programs`
-
-Each entry has an `id`, a `host`, a `start` time and `run: "file.py:function"`. A scenario needs `load`, `programs` or
-both. Programs run only in the simulator, where all clients share one simulated journal.
-
-A program is restarted a second after it is killed, or after an error about an unavailable or full journal, a
-`RegistryError`, `NoSuchServer` or `WaitTimeout`. If it raises anything else, or has not returned by the end of the run,
-the check `program` fails.
 """
 
 from __future__ import annotations

@@ -2,32 +2,6 @@
 that determines when the action happens.
 
 The tuple `EVENTS` lists the kinds of cluster event that can trigger a step.
-
-### Scenario `script`
-
-Each step has an `id`, one trigger, and an action (`do`) with that action's keys.
-
-| Trigger | The step runs |
-| --- | --- |
-| `at: 5s` | at that time |
-| `after: {step: ID, plus: 5s}` | that long after another step began |
-| `when: {event: handling, server: count, nth: 50}` | at the 50th such event |
-
-A `when` trigger can also be restricted to the events of one `job`, to marks with a given `name`, or, with `during: ID`,
-to events that happen while another step is active. The possible values of `event` are `sent`, `delivered`, `handling`,
-`answered`, `registered`, `lease-expired`, `watch-event`, `elected`, `committing` (a store writes to disk) and `mark` (a
-function calls `self.mark("name")`).
-
-Many actions take a target in `who`:
-
-| `who` | Target |
-| --- | --- |
-| `count`, `count[1]` | all instances of a server, or one of them, counted from 0 |
-| `one(count)`, `half(count)`, `leader(count)` | a random instance, a random half, or the leader |
-| `two`, `zone:a`, `half(hosts)` | all instances on a host, in a zone, or on a random half of the hosts |
-| `that` | the instance at which the trigger's event happened |
-| `step:ID` | the targets of another step |
-| `registry`, `registry.leader`, `registry[1]` | the registry or a member, for `crash`, `freeze`, `restart` and links |
 """
 
 from __future__ import annotations

@@ -1,21 +1,5 @@
 """Parses a scenario's `stores` block, which describes clients that perform random operations on a server's key-value
 store.
-
-### Scenario `stores`
-
-`stores` is a list of workloads for a server's [store](store.md).
-
-| Key | Meaning |
-| --- | --- |
-| `id` | the workload's name in checks |
-| `server` | the server whose store is used |
-| `clients`, `readers` | the hosts of clients that read and write, and of those that only read |
-| `operations`, `keys` | the number of operations per client, and of different keys |
-| `pause`, `timeout` | the time between operations, and the timeout of each |
-| `atomic` | if true, clients use `increment`, `compare_and_set` and `put_if_absent` instead of `set` and `append` |
-| `ttl` | the time to live of half of the writes |
-
-With `ttl`, the check `linearizable` also checks expiry to within 5 ms, so do not skew the clocks.
 """
 
 from __future__ import annotations

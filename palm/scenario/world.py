@@ -3,59 +3,6 @@ registry and network links.
 
 Each block is represented by a frozen dataclass, whose field annotations define the block's YAML syntax. In the parsed
 values, times are in nanoseconds and sizes are in bytes.
-
-### Scenario `world`
-
-`hosts` maps names to machines. Several can share a `zone`, and `cores` limits how many of a host's processes use the
-CPU at once. `servers` maps names to servers with these keys:
-
-| Key | Meaning |
-| --- | --- |
-| `run` | `"file.py:Class"`, or in another language `words.jar`, `words.mjs` or `"exec: COMMAND"` |
-| `host` or `hosts` | the hosts that it runs on |
-| `instances` | the total number of instances; one per host by default |
-| `workers` | instead of `instances`, the value of `palm run --workers` on each host |
-| `functions` | the functions that clients may call |
-| `memory` | `volatile`, or `durable` to keep its store on disk |
-| `service` | the distribution of the time that one message takes |
-| `cpu` | CPU time for `handling`, `handover`, `frame` and `message`; see [capacity planning](capacity.md) |
-| `port` | the fixed port of the first instance, also after a restart |
-| `start` | the time at which it starts |
-| `options` | `max_in_flight`, `max_payload_bytes` |
-
-Computing takes no simulated time unless you set `service`. If a scenario has no `links`, no
-`calibration` and no check of latency or goodput, the seed picks short network latencies, and any missing `service`.
-
-Each instance has its own copy of the variables in its server file, and loses them when it crashes.
-
-`registry` configures the simulated etcd, which has 1, 3, 5, 7 or 9 `members` and keeps `history` revisions. `lease` has
-a `ttl` (5s) and a `renew` interval (1500ms). `auth: {token: 300s}` requires a password, and makes an unused token
-expire. Under `watch`, `progress` is the interval of progress notifications, and `overtakes` lets one arrive ahead of
-earlier events, as in old versions of etcd.
-
-`services` maps names to [simulated services](scenarios.md#services-and-environment). Each has a `url`, and an HTTP
-service also has `run`, which names a WSGI or ASGI application. `env` sets environment variables, in which `{folder}`
-stands for an empty directory. Files that servers change outside `{folder}` are restored after each run, and prevent
-seeds from running in parallel.
-
-One service can be PostgreSQL, which works like [`sim.postgres()`](simulated-services.md#postgresql). Its `setup` names
-a function that takes the URL, and may be `async`. Each URL in `env` with the declared host, port and database is
-replaced, and keeps its driver, as in `postgresql+asyncpg://`. A URL in the code is redirected if it has the same
-database name. The set-up's random numbers are real, so give rows fixed ids if a run must repeat in another process.
-
-### Scenario `links`
-
-`links` is a list. If several entries match a link, the last one applies.
-
-| Key | Meaning |
-| --- | --- |
-| `between` | `"one -> two"`, `"one <-> two"`, `"zone:a <-> zone:b"`, `"* <-> registry"`, or `local` within a host |
-| `delay` | the distribution of the latency |
-| `loss` | a probability, or `{chance: 1%, burst: 3}` |
-| `twice` | the probability that a frame is duplicated |
-| `shuffle` | the probability that a frame is reordered |
-| `rate` | the bandwidth |
-| `queue` | the number of bytes that may wait for that bandwidth before frames are dropped |
 """
 
 from __future__ import annotations

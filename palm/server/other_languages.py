@@ -1,27 +1,5 @@
 """Builds a server class for a program in another language. All functions of the class run in that program's
 processes.
-
-### Java and JavaScript processes
-
-When a concurrent call times out or is no longer needed, PALM interrupts its thread or aborts its `message.signal`. If
-it is still running 10 s later, new calls go to another process, and the old one is killed once its other calls have
-finished. Functions without `threads` or `concurrentCalls` never share a process with a running call.
-
-If a process crashes, all its running messages run again. A message that was running during two crashes then runs alone,
-so that only the one that causes them becomes a dead letter.
-
-A function has seen its cancellation once `Palm.isCancelled()` returns true, or if it has read `message.signal`.
-JavaScript tells all nested calls in progress, so set `cancellable: false` on a function that shares a call's promise
-with other messages.
-
-Suppose that `shop.order` calls `bank.charge`, and does not catch that call's `WaitTimeout`. The caller gets
-`HandlerFailed` with the `cause` `"WaitTimeout"`, and it is not definite, because the charge may still happen. If
-`shop.order` throws its own exception with the timeout in its chain of causes, there is no `cause`, but the error is
-still not definite. A `CompletionException`, `ExecutionException` or `AggregateError` counts as the error inside it.
-
-In the simulator, an `exec:` command starts in the current directory, and a function cannot see the time left until its
-deadline. Concurrent calls take turns, and switch only at a nested call or store operation. If one holds a lock at that
-point and blocks another, the simulator falls back on a wall-clock timeout, so the seed may not reproduce the run.
 """
 
 from __future__ import annotations

@@ -24,19 +24,6 @@ class KeyedServer(RegisteredServer):
     function may run more than once for an event, but only one of those runs updates the stored state. If the function
     raises, only that event fails, and the state stays as it was.
 
-    A function can be `async def`, and can use the options `retries`, `timeout`, `rate`, `concurrency`, `process` and
-    `codec`. Different keys run in parallel. Each event has its own context variables, but consecutive events can share
-    an asyncio task even if they wait. With `timeout`, `rate` or a job's `deadline`, each event costs two requests of
-    its own, which is much slower for a quick function. A slow event delays the next batch.
-
-    Type hints decide how states, events and results are encoded. The state is decoded and encoded for every event, so
-    keep it small. It expires only in a `TimedServer`. Give a new field a default, so that stored states can still be
-    read. An event and its states may total 32 MiB, and its results and new states the server's `max_payload_bytes`.
-    Keys are compared as JSON, so `1.0` and `1.00`, or one time with two UTC offsets, are different keys.
-
-    A failed event fails its source message, but the other events of that message continue. A result that a sink rejects
-    appears in `Run.failures`. After a retry, a keyed table or topic ends on the result of the newest state.
-
     Example:
         class Balances(KeyedServer):
             def key(self, payment: Payment) -> str:
@@ -45,6 +32,8 @@ class KeyedServer(RegisteredServer):
             def update(self, balance: int | None, payment: Payment) -> tuple[int, str | None]:
                 balance = (balance or 0) + payment.cents
                 return balance, payment.account if balance < 0 else None
+
+    See docs/reference/stream-rules.md#keyed-servers for options, encodings, limits and failures.
     """
 
     kind = "KeyedServer"
@@ -68,27 +57,6 @@ class TimedServer(KeyedServer):
 
     An event waits until the watermark has passed it. After each call, `due` computes the key's timer from its state.
     When the watermark reaches that time, or the source is finished, `on_due` is called. Stopping a job fires nothing.
-
-    **Order.** An event below the watermark of its partition, its file or the stage is late. At equal times, timers come
-    first, and then events by source, partition and position. Results leave in that order, across all keys. Apart from
-    idleness and retries, they do not depend on batch sizes, crashes or the order in which partitions are read. If an
-    event leaves its state due at or before `now`, the timer fires next. If `on_due` does that, it fails, and so does a
-    key's 1,001st timer after the newest event of a finished source.
-
-    **Failures.** A message counts as delivered once its event is stored. An event or timer that fails later, here or in
-    a later stage, is therefore reported as a separate failure, and its message stays delivered. Retries, also of late
-    events, run on the newest state, at the time of the watermark.
-
-    A failed timer holds back the later events of its key. Each new one tries the timer again, or every few once a
-    hundred are held, and so does a retry. The timer and the held events then run with their original times, so a later
-    stage may find their results late.
-
-    **Without `time`**, an event's time is when the journal stored it, and timers follow the clock. Nothing is late, and
-    a result belongs to its event's message, unless the event was held behind a failed timer.
-
-    To turn a `KeyedServer` into a `TimedServer`, replace its instances while the job is stopped. The stored states then
-    get their timers. The change cannot be undone. A batch of results is committed only as a whole, however slow the
-    later stages are.
 
     Attributes:
         late: How many seconds an event may be older than the newest one. `math.inf` sorts a finite source.
@@ -114,6 +82,8 @@ class TimedServer(KeyedServer):
 
             def on_due(self, visit: Visit) -> tuple[None, Visit]:
                 return None, visit
+
+    See docs/reference/stream-rules.md#timed-servers for order, failures, and servers without `time`.
     """
 
     kind = "TimedServer"
@@ -180,14 +150,6 @@ class WindowedServer(RegisteredServer):
     arrives after a window that it belongs to has closed. A late event fails with `LateEvent`, and is kept in the job's
     journal. It is still added to those of its sliding windows that are open.
 
-    Events are combined in source order. The only event of a window becomes its value without a call, and a window
-    without events has no result. Results leave in order of time. A stage has one watermark for all keys, and commits it
-    before it sends a result, so a restart never changes one. A batch of results for another stateful stage is committed
-    only as a whole, however slow that stage is. The limits of a `KeyedServer` on keys and sizes apply too.
-
-    The journal remembers closed windows for the job's `keep`, a week by default. If a replay reopens an older window,
-    its second result holds only the replayed events.
-
     Attributes:
         window: The size of the windows, and when they close. Every subclass must set this attribute.
 
@@ -200,6 +162,8 @@ class WindowedServer(RegisteredServer):
 
             def add(self, one: Hit, other: Hit) -> Hit:
                 return Hit(one.at, one.count + other.count)
+
+    See docs/reference/stream-rules.md#windows for the order of results, and for replays.
     """
 
     kind = "WindowedServer"

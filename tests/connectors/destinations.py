@@ -220,8 +220,8 @@ class Records(Destination):
             found.append((one.value(), one.key(), tuple(one.headers()), timestamp_ms))
             partitions.add(one.partition())
         expected = list(map(self._record_of, self.in_source_order()))
-        # Limit in docs/api.md: "As a sink, it writes each result at least once, with a stable id in the header
-        # `palm-id`."
+        # Limit in docs/reference/connectors.md: "As a sink, it writes each result at least once, with a stable id in
+        # the header `palm-id`."
         assert set(found) == set(expected)
         assert {one[1]: one for one in found if one[1]} == {one[1]: one for one in expected if one[1]}
         assert self.partition is None or partitions <= {self.partition}

@@ -465,7 +465,8 @@ def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, cli
         client.named_jobs.retry(topic)
     written = [(dict(record.headers())["palm-id"], json.loads(record.value())) for record in broker.records(topic)]
     assert {row["key"]: row for _, row in written} == {row["key"]: row for row in rows}
-    # Limit in docs/api.md: "As a sink, it writes each result at least once, with a stable id in the header `palm-id`."
+    # Limit in docs/reference/connectors.md: "As a sink, it writes each result at least once, with a stable id in the
+    # header `palm-id`."
     assert sorted(row["n"] for row in dict(written).values()) == list(range(len(rows)))
 
 

@@ -212,9 +212,9 @@ class Example:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         if is_drain_short:
             self.world.drain_ns = 30 * NS
-            # Limit in docs/api.md: "If a parallel server's leader stops, a message starts again after five seconds if
-            # it is scattered, or is running on an instance that is stopping. Its first run continues, and can make
-            # parts miss their `part_deadline`."
+            # Limit in docs/reference/stops.md: "If a parallel server's leader stops, a message starts again after five
+            # seconds if it is scattered, or is running on an instance that is stopping. Its first run continues, and
+            # can make parts miss their `part_deadline`."
             is_parallel = any(stage.server in ("parallel", "scatter") for stage in self.script.stages())
             if is_parallel and "dawdle" in self.script.actions:
                 self.excuses = self.excuses._replace(may_repeat=True)
@@ -475,7 +475,8 @@ class Example:
         # instance has rejected, or that is waiting for its turn in an ordered sink."
         if self.fault == "none" and self.limit != SMALL_LIMIT:
             self.check_stop_requests(job)
-        # Limit in docs/api.md: "The replacement can still repeat messages, so the function must be idempotent."
+        # Limit in docs/reference/servers.md: "The replacement can still repeat messages, so the function must be
+        # idempotent."
         if not self.excuses.may_repeat:
             ordered = [call for message in job.messages for call in message.calls if call.stage.server == "order"]
             assert ordered == sorted(ordered, key=lambda call: call.started_at), "out of order"

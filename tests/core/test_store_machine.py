@@ -137,8 +137,8 @@ class Stores(RuleBasedStateMachine):
             reach("a request is answered after a change of primary")
         if reply.code == Code.REFUSED:
             reach("a write is refused")
-            # Limit in docs/api.md: "If the server's leader changed at the same moment, the new leader may still have
-            # applied the operation."
+            # Limit in docs/reference/errors.md: "If the server's leader changed at the same moment, the new leader may
+            # still have applied the operation."
             if caller.term == self.term:
                 self.refused.append(request.value)
                 for ends in self.world.wires:

@@ -256,7 +256,7 @@ def last_updates(rows) -> list[tuple]:
 
 def check_table_with_refusals(stored: list[tuple], rows: list[tuple], refused: set[str]) -> None:
     """Each key has its last update from a message without a refused part, or a later one that was not refused."""
-    # Limit in docs/api.md: "A result that the table rejects fails only its own message."
+    # Limit in docs/reference/connectors.md: "A result that the table rejects fails only its own message."
     failed_orders = {part.partition(".")[0] for part in refused}
     stored_by_key = {name.lower(): (value, part) for name, value, part in stored}
     allowed: dict[str, list[tuple | None]] = {}

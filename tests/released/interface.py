@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import inspect
-import re
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Iterator
@@ -18,7 +17,6 @@ from palm.cli.subcommands import SUBCOMMANDS
 from tools import api
 
 LISTING = Path(__file__).with_name("interface.txt")
-REFERENCE = Path(palm.__file__).parents[1] / "docs" / "api.md"
 
 
 def resolve(path: str) -> Any:
@@ -44,20 +42,22 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, list[
 
 
 def documented_names() -> Iterator[str]:
-    """Yield each entry of the API reference, with its signature if the page shows one, and its class's attributes."""
-    module = ""
-    first_topic_without_names = next(iter(api.MODULE_TOPICS))
-    page = REFERENCE.read_text().partition(f"\n## {first_topic_without_names}\n")[0]
-    for entry in re.split(r"(?m)^(?=#{2,4} )", page)[1:]:
-        level, heading, body = re.split(r" |\n\n", entry, maxsplit=2)
-        if level == "##":
-            module = "palm.testing" if heading == "Testing" else "palm"
-            continue
-        path = f"{module}.{heading}"
-        value = resolve(path)
-        yield path + (_parameters(value) if body.startswith("```text") else "")
-        attributes = body.partition("**Attributes**")[2]
-        yield from (f"{path}.{name}" for name in re.findall(r"(?m)^- `(\w+)`", attributes) if hasattr(value, name))
+    """Yield each importable name of the reference, with its signature if it shows one, and its class's attributes."""
+    values = api.public_values()
+    for page, names in api.group_by_topic(values).items():
+        if module := api.TOPICS[page].module:
+            for name in names:
+                yield from _entry(module, name, values[name])
+
+
+def _entry(module: str, name: str, value: Any) -> Iterator[str]:
+    path = f"{module}.{name}"
+    yield path + (_parameters(value) if api.has_signature(name, value) else "")
+    for attribute, _ in api.ITEM.findall(api.sections(value).get("Attributes", "")):
+        if hasattr(value, attribute):
+            yield f"{path}.{attribute}"
+    for member, method in api.members(value):
+        yield from _entry(module, f"{name}.{member}", method)
 
 
 def _parameters(function: Any) -> str:

@@ -108,7 +108,7 @@ class Tasks(RuleBasedStateMachine):
     def unclaimed_before(self, name: str, at: float) -> list[str]:
         """List the older tasks with this one's key that have never been claimed, unless it has started before."""
         is_first = not any(run.task == name for run in self.history.runs.values())
-        # Limit in docs/api.md: "A replayed task can run after later tasks of its key."
+        # Limit in docs/reference/task-rules.md: "A replayed task can run after later tasks of its key."
         # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even if it is
         # `at_most_once` or has a key."
         if not is_first or self.was_any_replayed(name) or self.history._had("rollback", None, at - LEASE_S, at):

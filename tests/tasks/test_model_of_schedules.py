@@ -109,8 +109,8 @@ class Example:
     def fire(self) -> None:
         for name, schedule in self.settings.items():
             if self.is_up and self.next_at[name] <= self.now:
-                # Limit in docs/api.md: "If the schedule misses one or more runs because no dispatcher is running, a
-                # single task is enqueued later to catch up."
+                # Limit in docs/reference/client.md: "If the schedule misses one or more runs because no dispatcher is
+                # running, a single task is enqueued later to catch up."
                 if schedule.next_firing(self.next_at[name]) <= self.now:
                     reach("one task stands for several missed firings")
                 self.fired[f"{name}@{datetime.fromtimestamp(self.next_at[name], UTC):%Y-%m-%dT%H:%M:%SZ}"] = schedule

@@ -49,14 +49,6 @@ class Kafka(Connector):
     As a sink, it writes each result at least once, with a stable id in the header `palm-id`. The last record of a
     key is its last result in source order: if an earlier result arrives later, the newest is written again after it.
 
-    The sink checks that its process still owns the job just before it produces. Kafka itself does not fence a replaced
-    owner. If the owner freezes, or is cut off from the brokers, after that check and before they have the records,
-    these can arrive after the next owner's. A compacted topic then keeps the older result until the key's next one.
-
-    A source stops its job with an error if retention deletes records before it has read them, or if the topic is
-    deleted and created again. In a sink, a result above the topic's `max.message.bytes` fails alone. A retried result
-    is skipped, with a warning, if its key has a newer result that the journal no longer keeps.
-
     Args:
         servers: The bootstrap servers, such as `"kafka-1:9092,kafka-2:9092"`.
         topic: The topic, which must exist.
@@ -70,9 +62,10 @@ class Kafka(Connector):
     Raises:
         BadRequest: An argument is invalid, or confluent-kafka is not installed.
 
-    With `follow=False`, a source first waits for the transactions that are open at the end of the topic.
-    `self.message.record` has a record's key, headers and timestamp only if they fit into 7 KiB. A sink uses the text of
-    the field that `key` names, which is base64 for bytes.
+    Example:
+        client.run("sales", Kafka("kafka:9092", "orders"), "sales.convert", into=Kafka("kafka:9092", "sales"))
+
+    See docs/reference/sql-and-kafka.md#kafka-topics for retention, size limits and takeovers.
     """
 
     def __init__(

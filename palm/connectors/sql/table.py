@@ -54,21 +54,10 @@ class Table(Connector):
     Raises:
         BadRequest: An argument is invalid.
 
-    A partial update that lacks a NOT NULL column waits for all earlier messages, and fails if none has created its row.
-    A result can update a row that has a `GENERATED ALWAYS` identity, but cannot set one. If a trigger changes or skips
-    a key, PALM rolls the batch back and repeats it, so sequences can have gaps.
+    Example:
+        client.run("sales", Files("orders.csv"), "sales.convert", into=Table("sales", key="id"))
 
-    PostgreSQL limits names to 63 bytes. PALM refuses a longer name for a table, schema or key, and a result with a
-    longer field fails. A `real` column holds about seven digits. PostgreSQL reads a time without a zone in the
-    session's `TimeZone`.
-
-    A tuple fills all columns in order, and any other value that is not an object goes into the column `value`, or the
-    only column. Names are quoted, and values are passed as parameters. PALM widens the number columns of a table that
-    it has created if later results need it. A result is rejected if it has an unknown field, if a constraint or trigger
-    rejects it, or if its column would round it or drop its time zone.
-
-    With `key`, the update that is last in the source wins even if an earlier one spells the key differently. A pydantic
-    model has all its fields, even the unset ones, so return `model_dump(exclude_unset=True)` for a partial update.
+    See docs/reference/sql-and-kafka.md#sql-tables for partial updates and rejected results.
     """
 
     __module__ = "palm"  # the name in pickles, which every release can import

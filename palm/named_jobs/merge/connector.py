@@ -55,18 +55,7 @@ class Merge(Connector):
     Example:
         client.run("paid", Merge(ride=Kafka("kafka:9092", "rides"), fare=Files("fares.csv")), "rides.join")
 
-    A source class is *idle* while its `read` returns nothing. A generator between two items is only *waiting*, and so
-    is a class that usually answers promptly, once a `read` takes two seconds. A stage waits for such a source, and
-    warns after 5 seconds. Records that the source gives after the stage has stopped waiting may be late.
-
-    | The stage | waits for |
-    | --- | --- |
-    | has `idle` | its `idle` |
-    | has no `idle`, and a *live* source still delivers records | one minute |
-    | has no `idle`, otherwise | 15 minutes |
-
-    Every source counts as live, except for sequences, `Files`, `Query` and `Kafka` with `follow=False`. Records that
-    a filter drops do not restart the wait for a generator.
+    See docs/reference/stream-rules.md#quiet-sources-in-a-merge for how long a stage waits for a source.
     """
 
     def __init__(self, /, **sources: Any) -> None:

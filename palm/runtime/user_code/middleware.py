@@ -62,29 +62,10 @@ def middleware(method: F, /) -> F:
             with self.connection:
                 yield
 
-    A `def` middleware works for all functions, but must not block around an `async def` one. Middleware runs under any
-    other decorators, and depends on the kind of function as follows:
-
-    - Around a generator, it lasts until the last result. If the message is cancelled, the `yield` raises
-      `GeneratorExit`.
-    - With `retries`, it runs once for each try.
-    - After a `timeout`, the `yield` raises `CancelledError` in a coroutine, or `TimeoutError` after a late return.
-    - With `process`, it runs in the child process, which a timeout kills without finishing the middleware.
-    - With `batch`, it runs once for each message, with context variables that the function does not see. A rejected
-      message is left out of the batch.
-    - In a `ScatterGatherServer`, it runs around `scatter`, each part and `gather`.
-
-    A `ReduceServer`, `KeyedServer` or `WindowedServer` cannot have middleware, because each of its calls handles the
-    values of many messages. Middleware does not run for hooks, built-in functions or store operations, or when a unit
-    test calls a method directly.
-
-    If middleware returns a value before its `yield`, the function does not run. `Forbidden` reaches the caller, and is
-    neither retried nor logged. Any other exception counts as the function's own, even after the `yield`, as with a
-    failed commit. Middleware can replace an exception with another. A message can fail after its middleware has
-    committed: if the commit outlasts the `timeout`, the caller stops waiting, or a later stage fails.
-
     To give each concurrent message its own resource, such as a database session, set a context variable before the
     `yield`.
+
+    See docs/reference/function-rules.md#middleware for generators, batches, retries and exceptions.
     """
     if not inspect.isfunction(method):
         raise BadRequest(f"@palm.middleware needs a method, as in `def check(self, call)`, but got {method!r:.80}")

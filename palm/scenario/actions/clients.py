@@ -2,20 +2,6 @@
 of named jobs.
 
 Faults in client programs and in the journal can be injected only in the simulator.
-
-### Scenario client and journal faults
-
-| `do` | Keys | Effect |
-| --- | --- | --- |
-| `client.crash` | `client` | kills the process of that program, which then starts again |
-| `client.freeze` | `client`, `for` | pauses it, as SIGSTOP does |
-| `journal.down` | `for` | makes it unreachable; open transactions roll back, and a commit may lose its reply |
-| `journal.full` | `for` | makes commits to the journal fail with a full disk |
-| `journal.lose-commits` | `for` | undoes that period's commits at its end, as a failover to a lagging standby does |
-| `journal.standby-down` | `for`, `then` | makes commits wait for a synchronous standby |
-
-Commits that time out during `journal.standby-down` stay visible. `then` is `catch-up` (the default), or `promote`,
-which undoes them.
 """
 
 from __future__ import annotations

@@ -1,20 +1,4 @@
-"""Network faults: partitions, delays, lost or reordered frames, and connection resets.
-
-### Scenario network faults
-
-All network faults except `heal` and `reset` take the keys `link` (which links to affect) and `for` (how long the fault
-lasts). Only `hold` requires `for`. Without `for`, a fault lasts until `heal` or until the settle period begins.
-
-| `do` | Other keys | Effect |
-| --- | --- | --- |
-| `cut` | none | drops all frames silently |
-| `hold` | none | holds frames back, and delivers them in order when it ends |
-| `slow` | `by` | adds latency |
-| `lose`, `twice`, `shuffle` | `chance` | drops, duplicates or reorders frames |
-| `throttle` | `rate` | limits the bandwidth |
-| `reset` | `link` | breaks the connections, which then reconnect |
-| `heal` | optional `link` | ends all faults, or those that affect only `link` |
-"""
+"""Network faults: partitions, delays, lost or reordered frames, and connection resets."""
 
 from __future__ import annotations
 

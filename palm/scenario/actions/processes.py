@@ -1,29 +1,4 @@
-"""Scenario actions that inject faults into server processes, jobs, and the points where user code calls `self.mark`.
-
-### Scenario process faults
-
-| `do` | Keys | Effect |
-| --- | --- | --- |
-| `crash` | `who`, `memory` | kills the process, which stays down until `restart` |
-| `drain` | `who` | shuts it down gracefully |
-| `restart` | `who` | starts it again, after killing it if it is running |
-| `freeze` | `who`, `for` | pauses it, as SIGSTOP does |
-| `busy` | `who`, `by`, `for` | makes each message take longer |
-| `drift` | `who`, `ppm`, `for` | makes its clocks run fast, or slow if `ppm` is negative |
-| `jump-clock` | `who`, `by` | sets its wall clock forward, or back with a value such as `-1h` |
-| `read-only` | `who`, `for` | makes the registry deny its writes |
-| `disk-full` | `who`, `for` | fills the disk of the registry or of a `durable` server |
-| `upgrade` | `who`, `to` | drains it, and restarts it with another class |
-| `scale` | `server`, `to` | changes the number of instances |
-| `point` | `name`, `effect`, `by`, `times`, `server`, `for` | injects a fault at the next calls of `self.mark(name)` |
-| `cancel` | `job` | cancels the job |
-
-By default, a crashed process loses its memory (`memory: lost`). With `memory: kept`, the machine is suspended instead:
-its connections break, and the same process resumes at `restart`.
-
-The class that an `upgrade` names in `to` may be in another file, and may use another version of a protobuf schema. The
-`effect` of a `point` is `fail` (the function raises), `crash` (its process dies) or `wait` (it sleeps for `by`).
-"""
+"""Scenario actions that inject faults into server processes, jobs, and the points where user code calls `self.mark`."""
 
 from __future__ import annotations
 

@@ -1,25 +1,4 @@
-"""Scenario actions that inject faults into the registry (etcd), or that switch the cluster's secure mode on or off.
-
-### Scenario registry faults
-
-| `do` | Keys | Effect |
-| --- | --- | --- |
-| `registry.down` | `for` | makes it unavailable; the data is kept |
-| `registry.backup` | none | saves its data for a later `registry.forget` |
-| `registry.forget` | `for` | makes it unavailable, and brings it back empty or with the last backup |
-| `registry.lose-quorum` | `for` | leaves too few members to agree on anything |
-| `registry.change-leader` | none | kills its leader, which resets the time left on all leases |
-| `registry.expire` | `who` | expires the leases of those instances |
-| `registry.compact` | none | discards its history |
-| `registry.lag-watch` | `by`, `for` | delays watch events |
-| `registry.drop-watch` | none | breaks the connections that have a watch |
-| `registry.unsure` | `writes`, `applied` | loses the next writes' replies; `all`, `none` or `some` are applied |
-| `registry.refuse` | `for` | rejects the password |
-
-The actions `secure` and `open` switch [secure mode](security.md) on and off, and `revoke` removes the clients of a
-`job` from a secure cluster. Each lasts until the instances have applied the change, and is retried while the registry
-is unavailable.
-"""
+"""Scenario actions that inject faults into the registry (etcd), or that switch the cluster's secure mode on or off."""
 
 from __future__ import annotations
 

@@ -1,29 +1,6 @@
 """Scenario actions that inject faults into simulated external services and into the I/O operations of user code.
 
 Service and I/O faults can be injected only in the simulator.
-
-### Scenario service faults
-
-`service.down`, `service.slow` (with the delay in `by`) and `service.lose-replies` take the name of a `service` and a
-duration in `for`. They work like the [methods of `sim`](simulated-services.md#faults-of-a-service).
-
-`intercept` injects one fault at an [effect](simulated-services.md) of a server. Unlike `point`, it needs no
-`self.mark` calls in your code.
-
-| Key | Meaning |
-| --- | --- |
-| `effect` | text in the effect's description, in any case: `COMMIT`, `RPUSH placed`, `POST https://bank`, `rename` |
-| `phase` | `before` (the default) or `after` the effect |
-| `nth` | which matching effect, counted from the trigger; 1 by default |
-| `server` | count only the effects of this server or program |
-| `fault` | `crash`, `freeze` or `delay`, and for requests also `refuse` or `lose-reply` |
-| `by` | the length of a freeze or delay, or the time until the restart after a crash |
-| `for` | how long to wait for the effect |
-
-`freeze` pauses the whole process. `delay` holds up only the calling thread, or the request in transit.
-
-`effect: COMMIT to the journal` accepts the same faults as a request. To intercept any other effect of an entry in
-`programs`, set `server` to its id.
 """
 
 from __future__ import annotations

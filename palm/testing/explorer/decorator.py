@@ -90,45 +90,7 @@ def explore(
             list(client.map([1, 2, 3], "points.earn"))
             assert client.call("points.total", "", returns=int) == 6
 
-    With Hypothesis's `@given`, a test has 20 examples and no deadline. A `@settings` decorator, even one that only sets
-    another option, brings back Hypothesis's own number of examples, which is 100. Pass `max_examples` to it, because
-    PALM cannot tell that default from an explicit 100.
-
-    Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
-    if the injected fault simply reached the caller as one of these errors:
-
-    - an exception from a function whose request was refused;
-    - an exception from a function that ran during a pause, a slow request or a lost reply;
-    - a timeout or deadline that expires during a fault, if the servers recover afterwards;
-    - `FateUnknown` and `DeadLettered`;
-    - `ClientKilled`, if the client was killed during an operation;
-    - `JournalError`, if a commit was refused or its reply was lost.
-
-    A client can be killed, paused or delayed at each of its steps, and its commit can be delayed, refused or left
-    without a reply. PALM's own polling of the journal has no steps. If a store has `durable=False`, the instance that
-    holds its last replica is never killed.
-
-    Two kinds of fault are tried last: those inside PALM's own journal statements and hidden files, and kills after an
-    SQL write that is not committed yet. The commit of an `enqueue` in your function counts as your own.
-
-    To stagger concurrent calls, `explore` starts one of them late, and holds another between two steps until the late
-    one has ended. It tries 20 other seeds, which change latencies and the order of tasks. Of the pairs of faults, it
-    first tries those where the second hits during recovery from the first.
-
-    After a fault, the test's next statement waits until the fault is over. If the test then sends more messages, the
-    run is repeated without that wait, so that the paused instance or delayed thread resumes after the next call. If
-    that call merely sees that background work is unfinished, the run does not count as a failure.
-
-    The first run, with its imports and migrations, does not count against the budget. Neither do the fixtures of later
-    runs, until each kind of fault has been tried at each source line. Anything that the test's body repeats in every
-    run counts.
-
-    Constructors, `on_start` and background threads have steps too. A global that the test file or `conftest.py` names,
-    directly or through a function that it calls, is shared by all instances and the test. If you call the test without
-    pytest, put the name of the run to replay in the variable `PALM_REPLAY`.
-
-    `@given` can go above or below `@explore`, but `st.data()` is not supported. Each case of `parametrize` gets its
-    own budget. `pytest --cov` works without further settings.
+    See docs/reference/simulator.md#exploring-faults for the search, the budget, and the errors that do not fail a run.
     """
     for fault in [faults] if isinstance(faults, str) else faults:
         if fault not in FAULTS:

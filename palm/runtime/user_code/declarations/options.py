@@ -202,68 +202,7 @@ def function(
     `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
     a numpy array with one row per message.
 
-    **Cancellation.** A function that has started runs to its end, but can poll `self.message.cancelled`. That is true
-    once the caller has left, and after the message's deadline or the function's timeout. A nested function that has
-    seen it may have a partial result, so its caller gets `JobCancelled`. With `cancellable=True`, queued nested calls
-    are dropped, and the waiting function gets `JobCancelled`, or `CancelledError` in a coroutine.
-
-    **Time limits for nested calls.** Suppose that a call has a timeout of 60 s. Its function then has until second 90
-    to finish its nested calls, even if the call was cancelled earlier. After that, its wait or its next call raises
-    `JobCancelled`, an error is logged, and clean-up calls get ten more seconds. A batch counts from its latest timeout.
-    A `deadline` leaves no extra time: once it has passed, every nested call raises `DeadlineExpired`.
-
-    A generator whose reader has left is closed at its next `yield`. If it makes nested calls instead, it has 30 s. The
-    call in progress may then finish, the next one raises, and clean-up calls, such as those in `finally`, get ten
-    seconds. Background tasks that it is not waiting for continue. An asynchronous generator is also cancelled after
-    five seconds in total in which it has not waited for a call of its own. Any generator that catches the errors and
-    keeps calling uses up those ten seconds. After three more refused calls it gets `asyncio.CancelledError`, and ten
-    last seconds to clean up.
-
-    The limits of 30 s end when the function returns. They do not apply to jobs, tasks or store operations, or with
-    `cancellable=False`.
-
-    **Shared calls.** The limit ends a function's wait, but not a call that other messages share. To share one, keep its
-    task and wait with `await asyncio.shield(self.loading)`. A call in a thread that a `def` function has started may be
-    shared too, so it finishes, and only the next one raises.
-
-    A nested call sees `self.message.cancelled` at once if it is clearly the function's own, and otherwise ten seconds
-    after the caller's timeout, unless another message is waiting for it then. Calls that start later never see it.
-
-    | How the function waits for the call | When the call sees the cancellation |
-    | --- | --- |
-    | directly, or in `await gather(...)`, `wait_for`, `to_thread` or a `TaskGroup` | at once |
-    | in one of those ways, for a task that only its local variables hold | at once |
-    | in any other way, such as `shield`, `wait` or `wait_for(gather(...))` | 10 s after the timeout |
-
-    Before a `TaskGroup` gets `JobCancelled`, its other tasks have 30 s to finish, or 60 s while a nested call is in
-    progress. A `cancellable` asynchronous generator is cancelled as soon as its reader leaves.
-
-    **Child processes.** One child starts with the instance, and more start when there is work. Each runs `__init__` and
-    `on_start`. The first may take any time to start. A later one is replaced after three times the slowest startup so
-    far, but at least 30 seconds.
-
-    A child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end within a second. It
-    gets longer in these cases:
-
-    - If it is streaming or has seen the cancellation, it has five seconds to clean up.
-    - A nested call in progress has five seconds, and later ones five in total. Then the wait raises `JobCancelled`, and
-      the child has five more to clean up.
-    - With `cancellable=False`, it is never stopped while it waits for a nested call.
-
-    **Retries and timeouts.** A retry goes to another instance if there is one. Two tries never overlap: after a
-    timeout, the retry waits for the first try to return, and the message fails if that takes longer than the grace
-    period. Until a timed-out `def` function returns, its instance hands back the messages that need its thread.
-
-    A hung instance without a supervisor keeps running, for you to inspect with `py-spy dump`. systemd restarts it with
-    `Type=notify` and `Restart=on-failure`. To prevent a hang, a nested call raises `JobCancelled` two seconds before
-    the grace period ends, unless the function has `cancellable=False`.
-
-    **Batches.** One caller's deadline or cancellation does not affect the others. `self.message` and nested calls have
-    the latest deadline of the batch, and are cancelled only when all of its messages are.
-
-    **Rate limits.** Each retry counts as one call, and so does a whole batch. If the next call is over 4 s away at
-    every instance, a call waits until its deadline or timeout instead of being rejected early with `Overloaded`.
-    Restarts do not reset a limit whose interval is a second or more, and a changed `rate` applies at once.
+    See docs/reference/function-rules.md#options and docs/reference/cancellation.md for the details.
     """
 
     def decorate(decorated: F) -> F:

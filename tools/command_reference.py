@@ -1,0 +1,153 @@
+"""The text of docs/reference/commands.md, from the argument parsers of `palm`.
+
+argparse has no public way to list a parser's arguments, and its own help differs between versions of Python, so this
+module reads `_actions`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable, Iterator
+
+from palm.cli.main import make_parser
+from palm.cli.subcommands import GROUPS, SUBCOMMANDS
+
+HEAD = """# Commands
+
+Every command of `palm`, with its arguments and options. A command's `--help` prints the same information, and
+`palm --version` prints the release. Unless a command has its own exit codes, it exits with 0 for success, 1 for a
+failure and 2 for a wrong command line.
+"""
+
+CLUSTER_OPTIONS = ("--etcd", "--namespace", "--user", "--ca", "--cert", "--key", "--debug", "--info")
+"""The options of every command that connects to etcd, which the page lists once."""
+
+RULES = {
+    "run": "processes.md stops.md",
+    "gateway": "gateway.md",
+    "registry": "processes.md#the-development-registry",
+    "call": "calls.md",
+    "job": "named-job-rules.md#standard-input-and-output-of-palm-job file-formats.md file-jobs.md",
+    "tasks": "task-rules.md",
+    "jobs": "named-job-rules.md status.md#streams-in-palm-jobs-show",
+    "ps": "status.md#instance-states-in-palm-ps",
+    "why": "status.md#waiting-work-in-palm-why",
+    "health": "status.md#failures-of-palm-health",
+    "restart": "stops.md",
+    "drain": "stops.md",
+    "cancel": "cancellation.md",
+    "dlq": "status.md#dead-letters-in-palm-dlq",
+    "journal": "journal.md",
+    "secure": "processes.md#secure-mode",
+    "check": "check.md",
+    "simulate": "scenarios.md#running-a-scenario",
+    "scenario": "scenarios.md",
+}
+"""The hand-written pages that each command links to."""
+
+Rows = dict[str, str]
+"""The rows of a table of arguments, by each argument's longest name."""
+
+
+def text() -> str:
+    """Return the whole page."""
+    parsers = _subcommands(make_parser(SUBCOMMANDS))
+    cluster = {name: _rows(parsers["ps"])[name] for name in CLUSTER_OPTIONS}
+    parts = [HEAD, "## Cluster options\n", "Commands that connect to etcd share these options.\n"]
+    parts.append(_table(cluster.values()))
+    for title, group in GROUPS.items():
+        parts.append(f"## {title.capitalize()}\n")
+        for name in group:
+            parts += _command(name, parsers[name], cluster)
+    return "\n".join(parts)
+
+
+def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows) -> Iterator[str]:
+    """Yield the entries of a command and its subcommands. Options that all of those share are listed once."""
+    subcommands = _subcommands(parser)
+    tables = [_rows(subcommand) for subcommand in subcommands.values()]
+    shared = {key: row for rows in tables for key, row in rows.items() if all(row == one.get(key) for one in tables)}
+    usage = _usage(f"palm {name}", parser)
+    yield f"### palm {name}\n"
+    yield f"```text\n{usage}{' SUBCOMMAND' if subcommands else ''} [options]\n```\n"
+    yield _sentence(SUBCOMMANDS[name])
+    yield from _arguments(_rows(parser) | shared, cluster)
+    if name in RULES:
+        yield "See also: " + "; ".join(f"docs/reference/{page}" for page in RULES[name].split()) + ".\n"
+    for word, subcommand in subcommands.items():
+        spellings = [other for other in subcommands if subcommands[other] is subcommand]
+        if word != spellings[0]:
+            continue
+        yield f"#### palm {name} {word}\n"
+        synopsis = "".join(_usage(f"{usage} {spelling}", subcommand) + " [options]\n" for spelling in spellings)
+        yield f"```text\n{synopsis}```\n"
+        yield _sentence(subcommand.description or _summaries(parser)[word])
+        yield from _arguments({key: row for key, row in _rows(subcommand).items() if key not in shared}, cluster)
+
+
+def _arguments(rows: Rows, cluster: Rows) -> Iterator[str]:
+    connects = rows.get("--etcd") == cluster["--etcd"]
+    own = [row for name, row in rows.items() if not (connects and row == cluster.get(name))]
+    if own:
+        yield _table(own)
+    if connects:
+        yield "It takes the [cluster options](#cluster-options).\n"
+
+
+def _groups(parser: argparse.ArgumentParser) -> list[argparse._SubParsersAction[argparse.ArgumentParser]]:
+    return [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+
+
+def _subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    return {name: subcommand for group in _groups(parser) for name, subcommand in group.choices.items()}
+
+
+def _summaries(parser: argparse.ArgumentParser) -> dict[str, str]:
+    return {choice.dest: choice.help or "" for group in _groups(parser) for choice in group._choices_actions}
+
+
+def _actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    hidden = argparse._HelpAction | argparse._SubParsersAction
+    return [action for action in parser._actions if not isinstance(action, hidden) and action.help != argparse.SUPPRESS]
+
+
+def _usage(command: str, parser: argparse.ArgumentParser) -> str:
+    """Return the command with its positional arguments and required options."""
+    words = [command]
+    for action in _actions(parser):
+        if action.required or not action.option_strings:
+            words += [*action.option_strings[-1:], _value(action)]
+    return " ".join(words)
+
+
+def _value(action: argparse.Action) -> str:
+    """Return the placeholder of an argument's value, such as `FILE` or `[ID ...]`."""
+    name = str(action.metavar or action.dest).upper() if not action.option_strings else action.metavar
+    if action.choices:
+        name = "{" + ",".join(action.choices) + "}"
+    forms: dict[object, str] = {0: "", "?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
+    return forms.get(action.nargs, "{}").format(name or action.dest.upper())
+
+
+def _rows(parser: argparse.ArgumentParser) -> Rows:
+    rows = {}
+    for action in _actions(parser):
+        spelling = f"{', '.join(action.option_strings)} {_value(action)}".strip()
+        cells = [f"`{spelling}`", _markdown((action.help or "") % vars(action))]
+        name = max(action.option_strings, key=len, default=action.dest)
+        rows[name] = "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |\n"
+    return rows
+
+
+def _table(rows: Iterable[str]) -> str:
+    return "| Argument | Meaning |\n| --- | --- |\n" + "".join(rows)
+
+
+def _sentence(summary: str) -> str:
+    return _markdown(summary[0].upper() + summary[1:]).removesuffix(".") + ".\n"
+
+
+def _markdown(help_text: str) -> str:
+    """Format options, variables and quoted values as code. In prose, the website would turn `--` into a dash."""
+    return re.sub(r"`[^`]*`|--[\w-]+|\$\w+|(?<!\w)'[^']*'", lambda code: f"`{code[0].strip('`')}`", help_text)
