@@ -101,6 +101,8 @@ RENAMED = {
     "palm.observe.record": "palm.wire.recording",
     "palm.observe.rows": "palm.wire.recording_rows",
     "palm.real": "palm.testbed",
+    "palm.server.awaited_tasks": "palm.runtime.user_code.python_internals",
+    "palm.server.cleanup_code": "palm.runtime.user_code.python_internals",
     "palm.tasks.claims": "palm.tasks.dispatch.claims",
     "palm.tasks.dispatcher": "palm.tasks.dispatch.dispatcher",
     "palm.tasks.held_claims": "palm.tasks.dispatch.held_claims",

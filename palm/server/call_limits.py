@@ -20,9 +20,8 @@ from palm.messaging.calls.caller import DEADLINE_FACTOR
 from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.python_internals import TaskRef, is_cleanup_frame, none_on_error, task_in_thread
 from palm.runtime.user_code.queues.overdue import grace_period_ns
-from palm.server.awaited_tasks import TaskRef, none_on_error, task_in_thread
-from palm.server.cleanup_code import is_cleanup_frame
 from palm.server.shared_calls import Waiters, frames_of_call, is_on_functions_thread, waiters_of_task
 
 log = logging.getLogger("palm.server")

@@ -18,10 +18,18 @@ from palm.messaging.origin import Origin, Stop
 from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.envelope import CLEANUP_NS, Cancellable, Work
-from palm.server.awaited_tasks import TaskRef, current_task, is_running, none_on_error, task_in_thread, tasks_up_to
+from palm.runtime.user_code.python_internals import (
+    TaskRef,
+    current_task,
+    groups_of,
+    is_running,
+    none_on_error,
+    task_in_thread,
+    tasks_up_to,
+)
 from palm.server.call_limits import ORIGIN
 from palm.server.shared_calls import is_on_functions_thread
-from palm.server.task_groups import groups_of, let_groups_finish
+from palm.server.task_groups import let_groups_finish
 
 log = logging.getLogger("palm.server")
 

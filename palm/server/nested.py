@@ -25,8 +25,8 @@ from palm.messaging.store.handles import AsyncStore, Store, StoreOperations
 from palm.runtime.user_code.declarations.functions import method_name_for
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
+from palm.runtime.user_code.python_internals import current_task, is_handling_cancellation
 from palm.runtime.user_code.scope import complete
-from palm.server.awaited_tasks import current_task, is_handling_cancellation
 from palm.server.call_limits import ORIGIN, CallLimit
 from palm.server.cancellation import (
     BlockingWait,

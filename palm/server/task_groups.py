@@ -13,7 +13,15 @@ from weakref import WeakKeyDictionary
 
 from palm.messaging.origin import CANCELLATION_POLL_S
 from palm.runtime.user_code.envelope import Work
-from palm.server.awaited_tasks import TaskRef, awaited_by, is_running, none_on_error, scopes_of
+from palm.runtime.user_code.python_internals import (
+    TaskRef,
+    awaited_by,
+    groups_of,
+    is_exiting,
+    is_running,
+    members_of,
+    none_on_error,
+)
 from palm.server.call_limits import FINISH_NS
 
 log = logging.getLogger("palm.server")
@@ -67,11 +75,6 @@ def _waits_only_for(task: Any, delayed: set[Any]) -> bool | None:
         return True
     groups = groups_of(task)
     awaited = [] if task in delayed else awaited_by(task)
-    is_waiting = task in delayed or bool(awaited) or any(group._exiting for group in groups)
-    members = [member for group in groups for member in group._tasks]
+    is_waiting = task in delayed or bool(awaited) or any(map(is_exiting, groups))
+    members = [member for group in groups for member in members_of(group)]
     return is_waiting and all(_waits_only_for(other, delayed) for other in awaited + members)
-
-
-def groups_of(task: Any) -> list[Any]:
-    """Return the groups that this task has entered, and whose tasks have not all finished."""
-    return [scope for scope in scopes_of(task) if getattr(scope, "_tasks", None)]

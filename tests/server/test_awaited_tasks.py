@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from palm.server.awaited_tasks import current_task, tasks_up_to
+from palm.runtime.user_code.python_internals import current_task, tasks_up_to
 
 
 async def directly(task):

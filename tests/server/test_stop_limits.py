@@ -236,7 +236,9 @@ def test_task_is_shared_if_asyncio_has_other_internals(monkeypatch) -> None:
         async def calls(self, call: tuple[str, float]) -> None:
             await asyncio.gather(Front.calls(self, call))
 
-    monkeypatch.setattr("palm.server.awaited_tasks._callbacks_of", lambda future: future.no_such_attribute)
+    monkeypatch.setattr(
+        "palm.runtime.user_code.python_internals._callbacks_of", lambda future: future.no_such_attribute
+    )
     TIMES.clear()
     with simulate(Gathers, name="front", instances=1, seed=1) as sim:
         sim.serve(Back, name="back")

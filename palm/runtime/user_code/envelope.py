@@ -196,6 +196,8 @@ class Work(Struct):
 
     def _cancel_when_idle(self, task: Any, left_ns: int) -> None:
         """Cancel a generator once it has been idle for `left_ns` in total, but not a task that it is awaiting."""
+        from palm.runtime.user_code.python_internals import cancel_alone  # it imports asyncio, which is slow
+
         if task.cancelling():
             return
         is_busy = any(check(task) for check in list(self.busy_checks or ()))
@@ -204,17 +206,7 @@ class Work(Struct):
             self.idle_timer = task.get_loop().call_later(IDLE_POLL_NS / 1e9, self._cancel_when_idle, task, left_ns)
             return
         self.is_idle_cancelled = True
-        awaited = task._fut_waiter
-        if not isinstance(awaited, type(task)):
-            task.cancel()
-            return
-        # `cancel` would pass on to that task, which other messages may share. Wake this one from a stand-in instead.
-        stand_in = task.get_loop().create_future()
-        stand_in.cancel()
-        for wake, context in list(awaited._callbacks or ()):
-            if getattr(wake, "__self__", None) is task:
-                awaited.remove_done_callback(wake)
-                stand_in.add_done_callback(wake, context=context)
+        cancel_alone(task)
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,

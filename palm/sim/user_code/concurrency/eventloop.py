@@ -160,7 +160,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             context.run(INHERITED_KIND.set, client_kind())
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, name=name, context=context, **options)
         self._tasks[task] = None
-        task.add_done_callback(self._forget)  # `awaited_tasks` ignores a callback only if it is a method of the loop
+        task.add_done_callback(self._forget)  # `python_internals` ignores only the loop's own methods
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[Unpack[Ts]], Any], *args: *Ts) -> asyncio.Future[Any]:

@@ -1,23 +1,44 @@
-"""Decides whether a function is the only one that waits for an asyncio task.
+"""Everything that cancellation reads from Python's internals, for which there is no public API.
 
-`gather(self.acall(...))` makes its call in a task that only the function waits for, whereas the task in
-`await self.rates` may serve other messages too. asyncio has no public API for the difference, so this module reads the
-callbacks of futures, and counts the references to them. It treats anything that it does not recognize as shared, which
-at worst lets work finish. Do not add forms: `palm.server.call_limits` ends the wait for the others.
+Callers wrap these functions in `none_on_error`, except where noted. `nox -s cancellation` tests them on the newest
+Python. Do not add more forms of waiting: `palm.server.call_limits` ends the wait for those that are not recognized.
+
+Who waits for a task:
+    `gather(self.acall(...))` makes its call in a task that only the function waits for, whereas the task in
+    `await self.rates` may serve other messages too, and must not be stopped. The difference shows only in the
+    `_callbacks` of futures, in `_fut_waiter`, `_children` and `_log_destroy_pending`, and in reference counts. Without
+    them, a call counts as shared, so it is left to finish.
+
+Task groups:
+    An exception in a group cancels its other tasks, so `JobCancelled` is delayed until they have finished. That needs
+    the group's `_tasks`, `_exiting` and `_parent_task`. Without `_tasks`, no group is seen, and nothing is delayed.
+    Without `_exiting`, the delay lasts until its limit. Without `_parent_task`, the group's calls count as shared.
+
+Waking a task:
+    `Task.cancel` passes on to the task that it awaits, which may be shared. To end only the wait, the waiter's callback
+    is moved from its `_fut_waiter` to another future. Without that, a function waits until its shared call ends. An
+    abandoned generator then runs on to its next `yield`, and the event loop logs the error, which is not wrapped.
+
+Clean-up code:
+    An abandoned generator may still make calls in a `finally` block. If no exception is in flight, only the frames and
+    their bytecode show that. With other opcodes, no block is recognized, and such a call raises `JobCancelled` like
+    any other. `sys._getframe` is not wrapped, because PALM requires it elsewhere too.
 """
 
 from __future__ import annotations
 
-import asyncio
+import asyncio  # noqa: TID251 (only for the tasks of user code)
+import dis
 import gc
 import logging
 import sys
+import traceback
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from types import CellType, GeneratorType, MethodType
+from types import CellType, FrameType, GeneratorType, MethodType
 from typing import Any
 
 from palm.errors import JobCancelled
@@ -90,6 +111,20 @@ def scopes_of(task: Any) -> set[Any]:
     return scopes
 
 
+def groups_of(task: Any) -> list[Any]:
+    """Return the groups that this task has entered, and whose tasks have not all finished."""
+    return [scope for scope in scopes_of(task) if getattr(scope, "_tasks", None)]
+
+
+def members_of(group: Any) -> list[Any]:
+    return list(group._tasks)
+
+
+def is_exiting(group: Any) -> bool:
+    """Return whether the body of a task group has ended, so that it only waits for its tasks."""
+    return bool(group._exiting)
+
+
 @none_on_error()
 def is_handling_cancellation(task: Any) -> bool | None:
     """Return whether a waiting task is in an `except` or `finally` block for `JobCancelled`, or a group with one."""
@@ -106,15 +141,20 @@ def _owner_of(task: Any) -> TaskRef | None:
     [callback] = callbacks
     if isinstance(_bound_to(callback), asyncio.TaskGroup):
         return weakref.ref(_bound_to(callback)._parent_task)
-    name = getattr(getattr(callback, "func", callback), "__qualname__", "")
+    name = _name_of(callback)
     if name == "_release_waiter":  # `wait_for` in Python 3.11
         owner = _only_waiter_of(callback.args[0])
     elif name.startswith("gather."):
         owner = _owner_of_gathering(callback.__closure__[callback.__code__.co_freevars.index("outer")].cell_contents)
     else:
         owner = _only_waiter_of(task())
-    is_gathers_own = not task()._log_destroy_pending  # cleared in the tasks that `gather` creates
+    is_gathers_own = is_created_by_gather(task)
     return weakref.ref(owner) if owner is not None and (is_gathers_own or is_private(task, owner)) else None
+
+
+def is_created_by_gather(task: Any) -> bool:
+    """Return whether `gather` has created the task of this `TaskRef`, so that no variable can refer to it."""
+    return not task()._log_destroy_pending
 
 
 def is_private(task: Any, owner: Any) -> bool:
@@ -167,6 +207,94 @@ def suspended_in(task: asyncio.Task[Any]) -> list[Any]:
         inner = (other for other in gc.get_referents(suspended) if type(other).__name__ in _SUSPENDED_TYPES)
         found += (other for other in inner if other not in found)
     return found
+
+
+def done_callbacks(future: Any) -> list[tuple[Any, Context]]:
+    return list(future._callbacks or ())
+
+
+def is_shield_callback(callback: Any) -> bool:
+    return _name_of(callback).startswith("shield.")
+
+
+def is_as_completed_callback(callback: Any) -> bool:
+    return _name_of(callback).startswith(("as_completed.", "_AsCompletedIterator."))
+
+
+def futures_woken_by(callback: Any) -> list[Any]:
+    """Return the task that a done callback resumes, or the future that it sets for `shield`, `gather` or `wait`."""
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.TaskGroup):
+        return [owner._parent_task]  # type: ignore[attr-defined]  # see the module's docstring
+    cells = getattr(callback, "__closure__", None) or ()
+    values = [owner, *getattr(callback, "args", ()), *gc.get_referents(*cells)]
+    return [value for value in values if isinstance(value, asyncio.Future)]
+
+
+def raise_in(task: Any, error: Exception) -> None:
+    """Wake a task with an exception, and leave whatever it is waiting for alone."""
+    if stand_in := _replace_awaited_future(task):
+        stand_in.set_exception(error)
+
+
+def cancel_alone(task: Any) -> None:
+    """Cancel a task, but not another task that it is awaiting."""
+    if not isinstance(task._fut_waiter, type(task)):
+        task.cancel()
+    elif stand_in := _replace_awaited_future(task):
+        stand_in.cancel()
+
+
+def _replace_awaited_future(task: Any) -> asyncio.Future[Any] | None:
+    """Make a task wait for a new future, and return that. Returns None if the task is about to wake anyway."""
+    awaited = task._fut_waiter
+    for wake, context in done_callbacks(awaited):
+        if _bound_to(wake) is task:
+            stand_in: asyncio.Future[Any] = task.get_loop().create_future()
+            awaited.remove_done_callback(wake)
+            stand_in.add_done_callback(wake, context=context)
+            return stand_in
+    return None
+
+
+def frames_of(task: Any) -> Iterator[FrameType]:
+    outermost = getattr(task.get_coro(), "cr_frame", None)
+    if task is asyncio.current_task():  # a running coroutine does not reveal the ones that it awaits
+        for frame in callers_stack():
+            yield frame
+            if frame is outermost:
+                return
+    for suspended in suspended_in(task):
+        if found := getattr(suspended, "cr_frame", None) or getattr(suspended, "ag_frame", None):
+            yield found
+
+
+def callers_stack() -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
+
+
+def is_cleanup_frame(frame: FrameType) -> bool:
+    """Return whether the frame is in a `finally` block, or is the exit of a context manager."""
+    return frame.f_code.co_name in ("__exit__", "__aexit__") or _is_in_finally(frame)
+
+
+def _is_in_finally(frame: FrameType) -> bool:
+    """Python compiles a `finally` block twice, and puts the second copy into an exception handler."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    current = [instruction for instruction in instructions if instruction.offset <= frame.f_lasti][-1]
+    is_in_handler = False
+    for later in instructions[instructions.index(current) + 1 :]:
+        is_in_handler |= later.opname == "PUSH_EXC_INFO"
+        if is_in_handler and later.positions == current.positions:
+            if later.opname == "WITH_EXCEPT_START":
+                return False  # entering a `with` block has the same source position as leaving it
+            if later.opname == current.opname:
+                return True
+    return False
+
+
+def _name_of(callback: Any) -> str:
+    return getattr(getattr(callback, "func", callback), "__qualname__", "")
 
 
 def _callbacks_of(future: Any) -> list[Any]:
