@@ -112,6 +112,7 @@ RUN = [
     "how-to",
     "load",
     "models",
+    "tables",
     "from-pylm",
     "from-celery-dask-ray",
 ]
@@ -142,8 +143,11 @@ def expected_values(text: str) -> dict[int, object]:
 
 @pytest.mark.parametrize("name", RUN)
 def test_examples_return_the_values_in_their_comments(name: str) -> None:
+    run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
+
+
+def run_examples(name: str, texts: list[str]) -> None:
     """Each server class on the page is started in the simulator, under its default name."""
-    page = ROOT / "docs" / f"{name}.md"
     module = ModuleType(f"docs_{name}")  # where type hints are looked up
     space: dict[str, Any] = vars(module)
     space.update({name: getattr(palm, name) for name in palm.__all__}, palm=palm)
@@ -152,7 +156,7 @@ def test_examples_return_the_values_in_their_comments(name: str) -> None:
         patch.setitem(sys.modules, module.__name__, module)
         patch.setitem(sys.modules, "sentence_transformers", SimpleNamespace(SentenceTransformer=FakeModel))
         space["client"] = sim.client(timeout=60)
-        for text in blocks(page, "python"):
+        for text in texts:
             values = expected_values(text)
             for statement in ast.parse(text).body:
                 code = ast.unparse(statement)

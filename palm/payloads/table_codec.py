@@ -15,6 +15,14 @@ from palm.payloads.values import BadPayload, ValueCodec
 STREAM_PREFIX = b"\xff\xff\xff\xff"
 """The first bytes of an Arrow IPC stream."""
 
+POLARS_ADVICE = (
+    "for Polars, take and return a pyarrow.Table, and convert with polars.from_arrow(table) and frame.to_arrow() "
+    "(see docs/tables.md)"
+)
+_ROW_ADVICE = (
+    "the payload is not an Arrow IPC stream, but JSON: a Query sends single rows, and only Files makes tables of them, "
+    "so take a batch of rows and build the table in the function (see docs/tables.md)"
+)
 _PARQUET_ADVICE = (
     "the payload is a Parquet file, and not an Arrow IPC stream: for a table parameter, start a new job over "
     "Files(path) without format='whole', with a client and servers after 0.7.0 (any old output stays)"
@@ -49,6 +57,10 @@ def is_table(kind: Any) -> bool:
     return _is_subclass(kind, "pandas", "DataFrame") or _is_subclass(kind, "pyarrow", "Table")
 
 
+def is_polars(kind: Any) -> bool:
+    return any(_is_subclass(kind, "polars", name) for name in ("DataFrame", "LazyFrame", "Series"))
+
+
 def library_of(kind: Any) -> str:
     """Return `arrow` or `pandas` for the type of a table."""
     return "pandas" if _is_subclass(kind, "pandas", "DataFrame") else "arrow"
@@ -67,12 +79,15 @@ def table_codec(kind: type) -> ValueCodec:
 
     def encode(value: Any) -> bytes:
         if not is_table(type(value)):
-            raise TypeError(f"expected a {kind.__name__}, got {type(value).__name__}")
+            advice = f": {POLARS_ADVICE}" if is_polars(type(value)) else ""
+            raise TypeError(f"expected a {kind.__name__}, got {type(value).__name__}{advice}")
         return encode_table(value if isinstance(value, arrow.Table) else _to_table(arrow, value))
 
     def decode(payload: bytes) -> Any:
         if payload.startswith(b"PAR1"):
             raise BadPayload(_PARQUET_ADVICE)
+        if payload.startswith(b'{"'):
+            raise BadPayload(_ROW_ADVICE)
         try:
             table = payload.table if type(payload) is UnencodedTable else _read_checked(arrow, payload)
         except BadPayload:
