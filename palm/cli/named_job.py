@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 _CSV_OPTIONS = ("delimiter", "quoting", "nulls", "decimal", "date_format")
 _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
-_OPTIONS = ("journal", *_FILE_OPTIONS, "incremental", *_SINK_OPTIONS, "query", "table", "database", "direct", "standby")
+_NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
+_OPTIONS = ("journal", *_FILE_OPTIONS, *_NIGHTLY_OPTIONS, "query", "table", "database", "direct", "standby")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -59,6 +60,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         action="store_const",
         const=True,
         help="read the new files of --in when the command is repeated",
+    )
+    group.add_argument(
+        "--continues", metavar="JOB", help="skip the files that this earlier job has read; needs --incremental"
     )
     group.add_argument(
         "--replace",
@@ -219,6 +223,8 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--format, --chunk, --encoding, --skip-lines and the CSV options need files: add --in FILE")
     if args.incremental and not _reads_files(args):
         raise BadRequest("--incremental needs files: add --in with a directory or a quoted glob")
+    if args.continues is not None and not args.incremental:
+        raise BadRequest("--continues applies only to an incremental job: add --incremental")
     if _options_that_are_set(args, _SINK_OPTIONS) and not _writes_files(args):
         raise BadRequest("--replace and --partition-by need a folder of files: add --out 'out/{id}.parquet'")
     check_not_an_input(args.target, [args.source])
@@ -243,7 +249,8 @@ def _source(args: argparse.Namespace) -> Any:
     if args.query:
         return Query(args.query, url=args.database)
     if _reads_files(args):
-        return InputFiles(args.source, incremental=bool(args.incremental), **_options_that_are_set(args, _FILE_OPTIONS))
+        options = _options_that_are_set(args, _FILE_OPTIONS)
+        return InputFiles(args.source, incremental=bool(args.incremental), continues=args.continues, **options)
     return _kafka(args.source) if args.source.startswith("kafka://") else _piped_lines(args.source)
 
 

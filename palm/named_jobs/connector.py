@@ -152,6 +152,30 @@ class SourceJournal(NamedTuple):
     source_index: int = 0
 
 
+class Continues(Protocol):
+    """Internal: a source's request to take over the finished files of the job `name`.
+
+    A *root* is the text that precedes the names of a source's files in their full paths.
+    """
+
+    @property
+    def name(self) -> str: ...
+
+    def is_in(self, description: str) -> bool:
+        """Whether a source with this description makes the same request."""
+        ...
+
+    def find_root(self) -> str:
+        """Return the source's own root. This may ask the filesystem."""
+        ...
+
+    def export_files(self, tx: Transaction, job: int, description: str) -> tuple[str, dict[bytes, bytes]]:
+        """Return a job's root, and the records of its files in a form that holds for any root. `description` is that
+        of its source. Raises BadRequest if that source cannot be continued.
+        """
+        ...
+
+
 class JobContext(NamedTuple):
     """The named job that a source or sink belongs to.
 
@@ -204,6 +228,7 @@ class Connector:
     needs_earlier: Callable[[bytes], bool] | None = None
     _palm_is_incremental: bool = False
     """Whether a finished job reads this source again. See `palm.named_jobs.incremental`."""
+    _palm_continues: Continues | None = None
 
     def _palm_is_finite(self) -> bool:
         """Whether this source never waits for new records. A `Merge` waits longer for a stalled source beside it."""

@@ -51,6 +51,14 @@ def is_incremental(source: object) -> bool:
     return isinstance(source, Connector) and source._palm_is_incremental
 
 
+def with_reload_advice(reason: str) -> str:
+    """Complete the failure of an unreadable row. Its file counts as read, so neither a retry nor an option loads it."""
+    return (
+        f"{reason}. To load such rows after the fix, rename the file if all its rows failed, and otherwise replace "
+        "their whole day or other partition in a separate job"
+    )
+
+
 def check_sinks(sinks: Sequence[Sink]) -> None:
     """Raise BadRequest unless every run can add to the sinks."""
     for sink in sinks:
@@ -89,6 +97,7 @@ def record_finish(tx: Transaction, job: int, owner: str) -> None:
     runs = _load(tx, job)
     if runs.finisher != owner:
         [(sent, retries)] = tx.execute("SELECT sent, retries FROM palm_jobs WHERE id = ?", [job])
+        sent = max(0, sent)  # see `continuation.pin`
         runs.before_last, runs.last = runs.last, RunTotals(runs.files, runs.rows, sent, retries)
         runs.finisher = owner
         _save(tx, job, runs)

@@ -388,6 +388,7 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 def _info_of(row: Row, now: float) -> JobInfo:
     name, state, route, source, sinks, error, created_at, updated_at, id, token, form, merging, share, *counts = row
     failed_results, sent, *ended = counts
+    sent = max(0, sent)  # see `continuation.pin`
     if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))

@@ -13,7 +13,7 @@ from palm.core.backoff import Backoff
 from palm.errors import JobChanged
 from palm.named_jobs.checked_payloads import check_payloads
 from palm.named_jobs.connector import FileConnector, JobContext, RecordBatch, Source, SourceJournal
-from palm.named_jobs.incremental import is_incremental
+from palm.named_jobs.incremental import is_incremental, with_reload_advice
 from palm.named_jobs.iterable_sources import batch_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import JobJournal
@@ -27,6 +27,7 @@ from palm.named_jobs.records import Chunk, load_chunk, load_results, load_unfini
 from palm.named_jobs.run_state import OpenMessages, Retry, RouteTraits, SourceStatus
 from palm.named_jobs.source_records import records_of
 from palm.named_jobs.stalls import STALL_S, ReadTimer
+from palm.named_jobs.unreadable import Unreadable
 from palm.ports.journal import Transaction
 from palm.wire.source_record import NO_RECORD
 
@@ -227,6 +228,10 @@ class Reader:
             self._note_partitions(batch)
             return False
         payloads, kinds, unreadable = check_payloads(values, self._max_payload_bytes, self._traits.types)
+        if unreadable and is_incremental(self._source) and isinstance(self._source, FileConnector):
+            for index, reason in unreadable.items():
+                if not isinstance(values[index], Unreadable):  # for which the source has chosen the advice
+                    unreadable[index] = with_reload_advice(reason)
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
         with self._threads.changed:
             if self._input_queue.unsaved is None:

@@ -17,7 +17,7 @@ from palm.messaging.options import check_seconds
 from palm.messaging.payloads import ResultDecoder
 from palm.messaging.remote import resolve
 from palm.messaging.steps import Steps, Wake
-from palm.named_jobs import incremental
+from palm.named_jobs import continuation, incremental
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.direct_run import WIND_DOWN_S, DirectEngine
 from palm.named_jobs.iterable_sources import sinks_of, source_of
@@ -116,6 +116,7 @@ class RunRequest:
         options.create_runner(core, (), parse_route(route))  # checks the options
         if incremental.is_incremental(source):
             incremental.check_sinks(sinks)
+        continuation.check_request(name, source, sinks)
         engine = None if direct is None else direct(source, parse_route(route), sinks)
         if self.returns is not None:
             ResultDecoder(self.returns)  # checks the type

@@ -16,7 +16,8 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.messaging.core import ClientCore
 from palm.messaging.steps import client_closed_error
-from palm.named_jobs import incremental
+from palm.named_jobs import continuation, incremental
+from palm.named_jobs.changed_jobs import advice_for_settings, general_advice
 from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
@@ -25,7 +26,7 @@ from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
 from palm.named_jobs.job_types import JobTypes, fetch_columns
-from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, OLD_OUTPUT_STAYS, JobInfo, find_job
+from palm.named_jobs.jobs import DIRECT_PREFIX, HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.outbox import OutboxWriter
 from palm.named_jobs.owner import save_owner
@@ -67,7 +68,7 @@ CPU time.
 
 ALREADY_FINISHED = (
     "nothing was read, because the job has already finished. To read the new files in each run, start a new job with "
-    "Files(..., incremental=True) or --incremental. The old output stays unless that job has replace=True"
+    "Files(..., incremental=True) or --incremental. It reads the old files too, so give it a new folder"
 )
 
 
@@ -98,6 +99,11 @@ class NamedJobRunner:
         self._spec = spec
         self._route = parse_route(spec.route)
         self._is_incremental = incremental.is_incremental(spec.source)
+        self._continues = continuation.continues_of(spec.source)
+        self._root = ""
+        """The root of the source, if the job continues another."""
+        self._advice = general_advice(spec.name, is_incremental=self._is_incremental)
+        """The end of a `JobChanged` error."""
 
     def run(self) -> JobInfo:
         self._source = description_of(self._spec.source)
@@ -108,11 +114,8 @@ class NamedJobRunner:
         try:
             return self._run_until_finished()
         except JobChanged as error:
-            name = self._spec.name
             raise JobChanged(
-                f"cannot continue the job {name!r} in {self._core.journal.url}: {error}. To start over, use another "
-                f"name, or delete the job with `palm jobs delete` or client.named_jobs.delete({name!r}). "
-                f"{OLD_OUTPUT_STAYS}"
+                f"cannot continue the job {self._spec.name!r} in {self._core.journal.url}: {error}. {self._advice}"
             ) from None
         finally:
             self.is_running = False
@@ -132,6 +135,11 @@ class NamedJobRunner:
                 if not has_waited and _reads_files(source):
                     logging.getLogger("palm.client").warning("job %r: %s", job.name, ALREADY_FINISHED)
                 return job
+            if job is not None and job.state == "finished" and continuation.is_continued(job):
+                self._skip_continued(shared, job)
+                return job
+            if job is None:
+                self._find_root()  # now, so that the claim does not wait for a filesystem while it holds locks
             core.run_steps(core.connect)
             last_commit = None
             if standby is not None and (last_commit := standby.wait(owner, may_reopen=self._is_incremental)) is None:
@@ -162,6 +170,20 @@ class NamedJobRunner:
                     self._check_standby()
                     time.sleep(STOP_CHECK_INTERVAL_S)
 
+    def _skip_continued(self, shared: SharedState, job: JobInfo) -> None:
+        """Record a run that has added nothing. It needs no servers, because those of the old route may be gone."""
+        owner = os.urandom(8).hex()
+        successor = shared.journal.transact(partial(continuation.record_idle_run, self._core.namespace, job, owner))
+        reason = f"the job {successor!r} continues it: run that job instead"
+        if successor is None:
+            reason = f"a job that is now deleted has continued it: start a new job with continues={job.name!r}"
+        logging.getLogger("palm.client").warning("job %r: nothing was read, because %s", job.name, reason)
+
+    def _find_root(self) -> str:
+        if self._continues is not None and not self._root:
+            self._root = self._continues.find_root()
+        return self._root
+
     def _check_standby(self) -> None:
         if self._core.is_closed:
             raise client_closed_error()
@@ -182,16 +204,18 @@ class NamedJobRunner:
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:
             return None, None
+        source = job.source.removesuffix(continuation.CONTINUED_SUFFIX)
         changes = [
             f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
             for setting, before, now, is_same in (
-                ("source", job.source, self._source, job.source == self._source),
+                ("source", source, self._source, source == self._source),
                 ("route", job.route, self._spec.route, parse_route(job.route) == self._route),
                 ("list of sinks", job.sinks, self._sinks, job.sinks == self._sinks),
             )
             if not is_same
         ]
-        if changes and job.ledger.sent:
+        if changes and (job.ledger.sent or not continuation.can_recreate(tx, job, self._continues)):
+            self._advice = advice_for_settings(tx, self._core.namespace, job, is_incremental=self._is_incremental)
             raise JobChanged(", and ".join(changes))
         [(position,)] = tx.execute("SELECT position FROM palm_jobs WHERE id = ?", [job.id])
         return None if changes else job, json.loads(position)
@@ -216,11 +240,14 @@ class NamedJobRunner:
         if not (row := insert()):
             return None
         job, position = self._find_job(tx)
+        inheritance = self._find_inheritance(tx, job)
         if job is None:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
             row = insert()
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
+        if inheritance is not None:
+            inheritance.save(tx, job.id)
         [(is_read, commits, shared.journal.retries, shared.open_messages.acked)] = row
         # Commit numbers become the ids of outputs, so those of lost commits must not be used again. No run commits more
         # often than this clock ticks.
@@ -239,9 +266,23 @@ class NamedJobRunner:
         shared.traits.types = JobTypes(self._route, partial(fetch_columns, self._core))
         shared.traits.types.load(tx, job.id)
         shared.traits.types.warnings = DataWarnings(job.name, warnings)
-        claim = Claim(job, owner, job.ledger.sent, position, bool(is_read) and not self._is_incremental, job.form)
+        if self._is_incremental:
+            is_read = continuation.is_continued(job)
+        claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)
         shared.open_messages.ackable = ackable_position(shared.open_messages, claim)
         return claim
+
+    def _find_inheritance(self, tx: Transaction, job: JobInfo | None) -> continuation.Inheritance | None:
+        """Return the records that the claim must add to a job. `job` is None if it is about to be created again."""
+        if self._continues is None:
+            return None
+        stored = job or find_job(tx, self._core.namespace, self._spec.name, time.time())
+        assert stored is not None, "the claim has written the job's row"
+        if not continuation.load_roots(tx, stored.id):
+            return continuation.take_over(tx, self._core.namespace, self._continues, self._find_root())
+        if job is None:
+            return continuation.carry_over(tx, stored, self._continues, self._find_root())
+        return None
 
     # -- running the job ----------------------------------------------------------------------------------------------
 
@@ -255,6 +296,12 @@ class NamedJobRunner:
         context = JobContext(
             job.name, job.token, journal, types=shared.traits.types, sinks=sinks, id=job.id, source=self._spec.source
         )
+        if self._continues is not None:
+            load = partial(continuation.load_earlier, self._core.namespace, job.id, self._continues)
+            tokens, earlier = shared.journal.transact(load, read_only=True)
+            context = context._replace(earlier_tokens=tokens)
+            if earlier is not None:
+                continuation.warn_of_failures(earlier, context.warnings)
         sink_context = context._replace(is_sink=True, check_owner=shared.journal.check_owner)
         with ExitStack() as stack:
             for sink in claim.journal_sinks:
@@ -344,6 +391,7 @@ class NamedJobRunner:
     ) -> None:
         threads = shared.threads
         committed_at = pruned_at = time.monotonic()
+        may_be_pinned = not claim.sent and (self._continues is not None or continuation.is_continued(claim.job))
 
         def has_work() -> bool:
             return bool(shared.input_queue.unsaved or shared.outcome_queue.reports)
@@ -366,7 +414,7 @@ class NamedJobRunner:
             if has_work() or time.monotonic() - committed_at >= HEARTBEAT_INTERVAL_S:
                 _wait_for_more_work(shared, committed_at)
                 committed_at = time.monotonic()
-                _commit(shared, claim)
+                _commit(shared, claim, may_be_pinned)
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
@@ -374,7 +422,7 @@ class NamedJobRunner:
         threads.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
         if not isinstance(threads.error, JournalError):
             with suppress(JournalError, JobTakenOver):
-                _commit(shared, claim)  # saves the outcomes that have already arrived
+                _commit(shared, claim, may_be_pinned)  # saves the outcomes that have already arrived
         raise threads.error or JobStopped()
 
     def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
@@ -464,11 +512,12 @@ def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
         )
 
 
-def _commit(shared: SharedState, claim: Claim) -> None:
+def _commit(shared: SharedState, claim: Claim, may_be_pinned: bool) -> None:
     commit = Commit(shared, claim)
+    write = partial(continuation.write_unpinned, claim.job.id, commit.write) if may_be_pinned else commit.write
     while True:  # each repetition knows of one more rejected output
         try:
-            shared.journal.transact(commit.write)
+            shared.journal.transact(write)
             break
         except TransactionLost:
             continue

@@ -58,7 +58,7 @@ class RecordKind(IntEnum):
 
     FINISHED_FILES = -111
     """`(the source's index in its Merge, a file's name)`: `FinishedFile`. The name "/" lists the partition columns that
-    are text.
+    are text. A file that an earlier job has read has a zero byte and its full path as its name.
     """
 
     WAITING_EVENTS = -112
@@ -66,6 +66,9 @@ class RecordKind(IntEnum):
 
     WARNINGS = -113
     """`(0, hash of a warning's kind and subject)`: empty. It exists once the job has logged that warning."""
+
+    EARLIER_JOBS = -115
+    """`(0, the token of a job that this one continues, directly or not)`: the root of that job's source, as text."""
 
     FOLDER = -120
     """`(checksum of the sink, a key of its choice)`: bytes with which a file sink tracks its folder."""

@@ -17,8 +17,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
+
 from palm import Client, ConnectorError, Files, Table
-from palm.errors import ClientKilled, UnreadableRecord
+from palm.errors import BadRequest, ClientKilled, UnreadableRecord
 from palm.sim.user_code.effects import Effect, Kill
 from palm.testing import Simulation
 from tests.connectors.night_folders import Key, Lake, encode_orders
@@ -57,7 +59,10 @@ class Job:
 
     Attributes:
         writer: The text in its results. Unlike the name, it is never used again.
-        known: Each file that it has read, as it was when the job last saw it.
+        glob: Follows `folder` in its path, and matches every file in it.
+        continues: The job whose files it takes over at its first start.
+        is_continued: Whether another job has taken over its files.
+        known: Each file that it or those jobs have read, as it was when the job last saw it.
         changes: How often the size of each of those files has changed.
         due: The orders that the run in progress must end.
         results: Its rows, including those of the run in progress.
@@ -73,6 +78,9 @@ class Job:
     replace: bool
     direct: bool
     has_table: bool = False
+    glob: str = ""
+    continues: Job | None = None
+    is_continued: bool = False
     is_fixed: bool = False
     is_finished: bool = False
     has_finished_once: bool = False
@@ -86,6 +94,10 @@ class Job:
     earlier_paths: set[str] | None = None
     hidden_paths: set[str] = field(default_factory=set)
     complete_runs: list[Counter[Key]] = field(default_factory=list)
+
+    @property
+    def earlier_jobs(self) -> list[Job]:
+        return [*self.continues.earlier_jobs, self.continues] if self.continues else []
 
     @property
     def published_rows(self) -> Counter[Key]:
@@ -136,7 +148,7 @@ class Nights:
         (self.lake.root / path).write_bytes((self.lake.root / original).read_bytes())
         self.foreign_paths.add(path)
 
-    def new_job(self, name: str, folder: str, **options: bool) -> Job:
+    def new_job(self, name: str, folder: str, **options: Any) -> Job:
         self._jobs.append(Job(name, f"job{len(self._jobs)}", folder, **options))
         return self._jobs[-1]
 
@@ -150,7 +162,11 @@ class Nights:
         pattern, partition_by = f"{self.lake.root}/{{id}}{self.lake.suffix}", self.lake.partition_by or None
         return {
             "name": job.name,
-            "source": Files(self.sim.folder / job.folder, incremental=job.incremental),
+            "source": Files(
+                self.sim.folder / job.folder / job.glob,
+                incremental=job.incremental,
+                continues=job.continues and job.continues.name,
+            ),
             "route": f"shop.{self.function}",
             "into": [Files(pattern, replace=job.replace, partition_by=partition_by)]
             + [Table(job.writer)] * job.has_table,
@@ -165,6 +181,8 @@ class Nights:
         is_undisturbed = not crashes and (is_new or job.is_finished)
         if is_new:
             job.earlier_paths = set(before)
+        if is_new and job.continues:
+            job.known, job.continues.is_continued = dict(job.continues.known), True
         for other in self._jobs:
             other.earlier_paths = other.earlier_paths and other.earlier_paths & before.keys()
         touched = self._read_input(job)
@@ -181,6 +199,13 @@ class Nights:
         self._check_journal(job)
         if is_undisturbed:
             self._check_log(job, records, before, after, touched, is_new=is_new, was_idle=was_idle)
+
+    def check_refused(self, job: Job, reason: str) -> None:
+        """A job that is refused changes neither the folder nor the journal."""
+        before = self.lake.paths(), [(info.name, info.source) for info in self.client.named_jobs.list()]
+        with pytest.raises(BadRequest, match=reason):
+            self.client.run(**self.arguments(job))
+        assert before == (self.lake.paths(), [(info.name, info.source) for info in self.client.named_jobs.list()])
 
     def _run_to_end(self, job: Job, restarts: bool) -> bool:
         is_blocked = self._is_blocked(job)
@@ -208,7 +233,7 @@ class Nights:
 
     def _files_of(self, job: Job) -> dict[str, Upload]:
         """Return the files that a run of the job looks at."""
-        if job.has_finished_once and not job.incremental:
+        if job.is_continued or job.has_finished_once and not job.incremental:
             return {}
         return {name: upload for name, upload in self.uploads.items() if name.startswith(f"{job.folder}/")}
 
@@ -369,11 +394,15 @@ class Nights:
         about_lake = [text for text in warnings if str(self.lake.root) in text]
         if not job.replace:
             finds_other_jobs = is_new and bool(before.keys() - self.foreign_paths)
-            assert sum("replace=True" in text for text in about_lake) == finds_other_jobs, warnings
+            count = sum("has files of another job" in text for text in about_lake)
+            assert job.continues or count == finds_other_jobs, warnings
         elif before and not after:
             assert about_lake, "a job has emptied the folder without a warning"
         elif is_new and any(self._is_beside_new_file(path, job) for path in self.foreign_paths):
             assert about_lake, "a job has left another data file without a warning"
+        if is_new and job.continues:
+            has_failures = bool(job.continues.failed or job.continues.changes)
+            assert sum("deleting that job" in text for text in warnings) == has_failures, warnings
         if job.incremental:
             for name in job.known.keys() - job.changes.keys():
                 mentions = sum(posixpath.basename(name) in text for text in warnings)

@@ -260,6 +260,131 @@ def test_any_nights_with_each_combination_of_the_options(direct: bool) -> None:
     check()
 
 
+# -- jobs that continue each other ------------------------------------------------------------------------------------
+
+
+class ChangingOperator(Operator):
+    """Also changes the nightly job's root, glob and `direct`, and keeps running and deleting the jobs before it."""
+
+    def __init__(self, sim: Simulation, rng: Random, options: Options) -> None:
+        super().__init__(sim, rng, options)
+        self.deleted: list[Job] = []
+        self.nights.upload("in/m/first.csv", self.new_orders())
+
+    def play_night(self) -> None:
+        if not self.job.is_finished:
+            self.nights.check_refused(self.successor_of(self.job), "has not finished")
+            reach("an unfinished job is refused")
+        elif self.rng.random() < 0.7:
+            self.job = self.successor_of(self.job)
+        self.run(self.job)
+        folders = [job.folder for job in (*self.job.earlier_jobs, self.job)]
+        if folders[-3:] == ["in", "in/m", "in"]:
+            reach("a chain of three narrows its root and widens it again")
+        if self.job.continues:
+            self.use_earlier_job(self.rng.choice(self.job.earlier_jobs))
+
+    def successor_of(self, job: Job) -> Job:
+        rng = self.rng
+        return self.nights.new_job(
+            f"nightly-{next(self.numbers)}",
+            rng.choice(["in", "in/m"]),
+            glob=rng.choice(["", "**/*.*"]),
+            incremental=True,
+            replace=False,
+            direct=rng.random() < 0.5,
+            continues=job,
+        )
+
+    def use_earlier_job(self, job: Job) -> None:
+        if job in self.deleted:
+            self.nights.check_refused(self.successor_of(job), "no job of that name")
+            return
+        self.nights.check_refused(self.successor_of(job), f"pass continues='{self.job.name}'")
+        self.upload()
+        if job.failed:
+            self.nights.retry(job, is_fixed=True)
+            reach("a continued job retries its rows")
+        self.run(job, may_stop=False)
+        if self.rng.random() < 0.5:
+            self.nights.client.named_jobs.delete(job.name)
+            self.deleted.append(job)
+            reach("a continued job is deleted")
+
+    def correct(self) -> None:
+        if self.rng.random() < 0.2:
+            super().correct()
+
+
+def play_with_changes(seed: int) -> None:
+    rng = Random(seed)
+    options = Options(incremental=True, replace=False, is_partitioned=rng.random() < 0.5, direct=rng.random() < 0.5)
+    with simulation(seed) as sim:
+        ChangingOperator(sim, rng, options).play()
+
+
+@pytest.mark.reaches(
+    "the client is killed",
+    "a file has changed its size since it was read",
+    "an unfinished job is refused",
+    "a chain of three narrows its root and widens it again",
+    "a continued job retries its rows",
+    "a continued job is deleted",
+)
+def test_any_nights_of_jobs_that_continue_each_other() -> None:
+    random_examples(10)(play_with_changes)()
+
+
+@pytest.mark.parametrize("direct", [False, True], ids=["ordinary", "direct"])
+def test_handover_is_whole_whichever_step_is_killed(direct: bool) -> None:
+    """The earlier job's timer fires once more after the crash, so exactly one of the jobs must read the new file."""
+    writers = set()
+    for step in range(1, 40 if ALL else 5):
+        with simulation(step) as sim:
+            nights = Nights(sim, "flat", ".jsonl", [], row_s=0.001)
+            nights.upload("in/m/a.csv", sold(range(2), [0]))
+            nights.run(first := nights.new_job("first", "in/m", incremental=True, replace=False, direct=not direct))
+            nights.upload("in/m/b.csv", sold(range(2, 4), [0]))
+            second = nights.new_job("second", "in", incremental=True, replace=False, direct=direct, continues=first)
+            nights.run(second, [Crash("client", "any", step)], restarts=False)
+            for job in first, second:
+                nights.client.run(**nights.arguments(job))
+            assert ids_in(nights) == list(range(4))
+            writers |= {writer for writer, id in nights.lake.query() if id == 3}
+    assert len(writers) == 2, "the kills must come both before and after the handover"
+
+
+@pytest.mark.reaches("already continues it", "has not finished")
+def test_two_successors_and_the_earlier_job_that_start_at_once_read_each_file_once() -> None:
+    async def run_after(nights: Nights, client: AsyncClient, job: Job, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        await client.run(**nights.arguments(job))
+
+    async def run_all(runs: list) -> list[BaseException | None]:
+        return await asyncio.gather(*runs, return_exceptions=True)
+
+    @random_examples(10)
+    def check(seed: int) -> None:
+        rng = Random(seed)
+        with simulation(seed) as sim:
+            nights = Nights(sim, "flat", ".jsonl", [], row_s=0.001)
+            new_job = partial(nights.new_job, folder="in", incremental=True, replace=False)
+            nights.upload("in/a.csv", sold(range(2), [0]))
+            nights.run(first := new_job("first", direct=rng.random() < 0.5))
+            nights.upload("in/b.csv", sold(range(2, 4), [0]))
+            sim.journal.round_trip_ns = rng.choice([0, 2, 20]) * 1_000_000
+            jobs = [first, *(new_job(name, direct=rng.random() < 0.5, continues=first) for name in "ab")]
+            runs = [run_after(nights, sim.async_client(name=job.name), job, rng.uniform(0, 0.03)) for job in jobs]
+            first_error, *errors = sim.complete(run_all(runs))
+            assert ids_in(nights) == list(range(4))
+        assert first_error is None and any(errors)
+        for error in filter(None, errors):
+            [reason] = [words for words in ("already continues it", "has not finished") if words in str(error)]
+            reach(reason)
+
+    check()
+
+
 # -- the usual nights, with a kill at each step -----------------------------------------------------------------------
 
 
@@ -449,6 +574,27 @@ def test_model_fails_if_an_option_is_ignored(option: str, monkeypatch: pytest.Mo
     options = Options(option == "incremental", option == "replace", is_partitioned=False, direct=False)
     with pytest.raises(AssertionError, match="a row is missing|a file of an earlier job is left"), simulation(1) as sim:
         play_usual_nights(sim, options, [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("path", "mutation"),
+    [
+        ("connectors.files.source.full_paths:infer_root", replace_result("'/'")),
+        (
+            "connectors.files.source.finished_files:FinishedFiles.with_full_paths",
+            prepend("self._stored = {key: value for key, value in self._stored.items() if _is_name(key)}"),
+        ),
+        ("named_jobs.continuation:is_continued", replace_result("False")),
+    ],
+    ids=["ignores the root", "forgets the first of three jobs", "lets the earlier job read"],
+)
+def test_model_finds_a_planted_bug_in_continuing(path: str, mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+    function, code = mutant(f"palm.{path}", mutation)
+    monkeypatch.setattr(function, "__code__", code)
+    with pytest.raises((AssertionError, pytest.fail.Exception), match="a row is repeated|DID NOT RAISE"):
+        for seed in range(20):
+            play_with_changes(seed)
 
 
 _CURRENT_FILES = "filter(self._layout.is_job_file, self._layout.list_data_files())"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
-from functools import cache
+from functools import cache, partial
 from typing import Any, ClassVar, Mapping, Sequence
 
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
 from palm.connectors.files.source.chunks import ROW_FORMATS
 from palm.connectors.files.source.column_options import check_column_options
+from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
 from palm.connectors.files.storage.locations import FileInfo, Location, absolute_url, error_text, without_secrets
@@ -67,6 +68,8 @@ class Files(FileConnector):
             such as `=1+1`. A source removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
         incremental: Whether running a finished job again reads the files that it has not read yet. Only for a source.
+        continues: The name of a finished incremental job whose files this one does not read again. Use it with
+            `incremental=True` to change a job's route, glob or sinks. The earlier job then reads no more files.
         replace: Whether a sink with `{id}` deletes the files that earlier jobs have written to its folder, once this
             job has finished.
         partition_by: The column or columns by which a sink with `{id}` divides its rows among folders such as
@@ -106,6 +109,7 @@ class Files(FileConnector):
         spreadsheet: bool = False,
         storage_options: Mapping[str, Any] | None = None,
         incremental: bool = False,
+        continues: str | None = None,
         replace: bool = False,
         partition_by: str | Sequence[str] | None = None,
     ) -> None:
@@ -119,6 +123,9 @@ class Files(FileConnector):
             )
         if not isinstance(incremental, bool):
             raise BadRequest(f"incremental is {incremental!r:.80}: use True or False")
+        if continues is not None:
+            _check_continues(continues, is_incremental=incremental)
+            self._palm_continues = EarlierJob(continues, partial(self._locate, is_output=False))
         write_options = WriteOptions.from_arguments(replace=replace, partition_by=partition_by)
         if incremental and write_options != WriteOptions():
             raise BadRequest(
@@ -180,6 +187,7 @@ class Files(FileConnector):
             "chunk": self._options.chunk,
             "select": list(self._options.select or ()),
             "incremental": self._palm_is_incremental,
+            "continues": self._palm_continues and self._palm_continues.name,
             "partition_by": list(self._palm_write_options.partition_by),
             "replace": self._palm_write_options.replace,
         }
@@ -306,6 +314,13 @@ def _open_source(files: Files) -> FileSource:
         raise BadRequest(f"{files} cannot be inside another source: pass it to run() or Merge, or subclass Files")
     location, listing = internals.list_input()
     return IncrementalSource(location, files._options, files._types, hinted_fields, listing, files._palm_journal)
+
+
+def _check_continues(continues: object, *, is_incremental: bool) -> None:
+    if not isinstance(continues, str) or not continues or not continues.isprintable():
+        raise BadRequest(f"continues is {continues!r:.80}: use the name of an earlier job, such as 'sales'")
+    if not is_incremental:
+        raise BadRequest("continues= applies only to a source with incremental=True")
 
 
 def _check_role(files: Files, *, is_sink: bool) -> None:

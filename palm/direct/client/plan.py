@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.source.finished_files import FinishedFiles
+from palm.connectors.files.source.full_paths import root_of
 from palm.core.reduction.tables import PARTITIONS
 from palm.core.text.printable import encodable
 from palm.direct.client import sizing
@@ -23,6 +24,7 @@ from palm.direct.client.failures import EndedRows
 from palm.direct.client.inputs import InputChange, InputFiles
 from palm.direct.messages import Answer, FailedRow
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable
+from palm.named_jobs.incremental import with_reload_advice
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
@@ -90,7 +92,7 @@ class Plan:
 
         finished = None
         if source.is_incremental:
-            finished = FinishedFiles(context.id)
+            finished = FinishedFiles(context.id, root=root_of(location))
             context.read(finished.load)
         self.inputs = InputFiles(location, _decode(stored, DirectRecord.FILES, list[FileRange]).get(b"", []), finished)
         # Once the tables of a map-reduce are being merged, no row can join them.
@@ -177,6 +179,8 @@ class Plan:
     def commit_answer(self, key: bytes, rest: Sequence[InputSplit], answer: Answer) -> list[bytes]:
         """Replace a split with its rest, and store what it has done, in one transaction."""
         records = [_Record(DirectRecord.TABLE, table.id.encode(), pack(table)) for table in answer.tables]
+        if self._context.is_incremental:
+            answer = replace(answer, failures=list(map(_with_advice, answer.failures)))
         with self._threads.changed:
             split = self.splits[key]
             ended = self._end_rows(answer, has_keys=bool(split.partitions))
@@ -263,6 +267,7 @@ class Plan:
     def _load(self, tx: Transaction) -> tuple[int, list[_Record]]:
         job = self._context.id
         [(sent,)] = tx.execute("SELECT sent FROM palm_jobs WHERE id = ?", [job])
+        sent = max(0, sent)  # see `continuation.pin`
         query = "SELECT window_end, key, value FROM palm_stream_states WHERE job = ? AND stage = ?"
         return sent, [_Record(*row) for row in tx.execute(query, [job, RecordKind.DIRECT])]
 
@@ -279,6 +284,10 @@ class Plan:
         StateTable(self._context.id, RecordKind.DIRECT).save(tx, records)
         for write in writes:
             write(tx)
+
+
+def _with_advice(row: FailedRow) -> FailedRow:
+    return row if row.unreadable is None else replace(row, unreadable=with_reload_advice(row.unreadable))
 
 
 def _decode(stored: list[_Record], kind: int, cls: Any) -> dict[bytes, Any]:

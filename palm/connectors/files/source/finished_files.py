@@ -22,7 +22,7 @@ from palm.ports.journal import Transaction
 
 REMEDY = (
     "run a new job with replace=True over all files whose rows are in the folder, or in the partitions that it writes, "
-    "because the old output stays otherwise"
+    "because the old output stays otherwise. That is a separate job, and not an incremental one"
 )
 
 MAX_NAMED_FILES = 3
@@ -30,6 +30,9 @@ MAX_NAMED_FILES = 3
 
 _COLUMNS_KEY = b"/"
 """The key of the record that has the types of the partition columns. No file has this name."""
+
+_FULL_PATH = b"\0"
+"""Precedes a key that is a full path. The files of an earlier job have such keys, because its root may be another."""
 
 
 _decode_known = msgspec.msgpack.Decoder(FinishedFile).decode
@@ -60,15 +63,33 @@ class Comparison:
 
 
 class FinishedFiles:
-    """One source's records in the journal. `source_index` tells the sources of a `Merge` apart."""
+    """One source's records in the journal. `source_index` tells the sources of a `Merge` apart.
 
-    def __init__(self, job: int, source_index: int = 0) -> None:
+    With the source's `root`, the files that an earlier job has read below it get the names that a listing gives them.
+    """
+
+    def __init__(self, job: int, source_index: int = 0, *, root: str | None = None) -> None:
+        self._root = root
         self._job, self._source_index = job, source_index
         self._stored: dict[bytes, bytes] = {}
 
     def load(self, tx: Transaction) -> None:
         query = "SELECT key, value FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end = ?"
         self._stored = dict(tx.execute(query, [self._job, RecordKind.FINISHED_FILES, self._source_index]))
+        if self._root is not None:
+            prefix = _FULL_PATH + _key_of(self._root)
+            for key in [key for key in self._stored if key.startswith(prefix)]:
+                self._stored.setdefault(key.removeprefix(prefix), self._stored.pop(key))  # its own record is newer
+
+    def listed_names(self) -> list[str]:
+        """Return the names of the finished files, apart from those that are known by their full paths."""
+        return [key.decode(errors="surrogatepass") for key in self._stored if _is_name(key)]
+
+    def with_full_paths(self, root: str) -> dict[bytes, bytes]:
+        """Return the records for a job that continues this one."""
+        prefix = _FULL_PATH + _key_of(root)
+        unchanged = {key: value for key, value in self._stored.items() if not _is_name(key)}
+        return unchanged | {prefix + key: value for key, value in self._stored.items() if _is_name(key)}
 
     def __len__(self) -> int:
         """Return how many files were finished at the time of `load`."""
@@ -129,6 +150,10 @@ class FinishedFiles:
 
 def _key_of(name: str) -> bytes:
     return name.encode(errors="surrogatepass")
+
+
+def _is_name(key: bytes) -> bool:
+    return key != _COLUMNS_KEY and not key.startswith(_FULL_PATH)
 
 
 def _version_of(file: FileInfo) -> str:

@@ -13,11 +13,13 @@ from typing import Any, Callable, Mapping
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.file_source import FileSource, Position, content_version
 from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FinishedFiles
+from palm.connectors.files.source.full_paths import root_of
 from palm.connectors.files.source.partitions import Partitions
 from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.text.printable import encodable
 from palm.errors import JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch, SourceJournal
+from palm.named_jobs.incremental import with_reload_advice
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
@@ -40,7 +42,7 @@ class IncrementalSource(FileSource):
     ) -> None:
         super().__init__(location, options, types, hinted_fields, listing)
         self._listing, self._journal = listing, journal
-        self._finished = FinishedFiles(journal.job, journal.source_index)
+        self._finished = FinishedFiles(journal.job, journal.source_index, root=root_of(location))
         journal.read(self._finished.load)
         self._unrecorded: dict[str, FileInfo] = {}
         """The files that have been opened and are not yet recorded as finished, as they were when they were opened."""
@@ -50,6 +52,16 @@ class IncrementalSource(FileSource):
         batch = super().read(position)
         self._record_finished()
         return batch
+
+    def _next_batch(self) -> Batch | None:
+        batch = super()._next_batch()
+        if not isinstance(batch, RecordBatch) or Unreadable not in map(type, batch.payloads):
+            return batch
+        payloads = [
+            Unreadable(with_reload_advice(payload.reason), payload.raw) if isinstance(payload, Unreadable) else payload
+            for payload in batch.payloads
+        ]
+        return RecordBatch(payloads, batch.position, batch.ids, batch.records)
 
     def _record_finished(self) -> None:
         current = self._current

@@ -109,6 +109,14 @@ def split_compression(name: str) -> tuple[str, str | None]:
     return (stem if compression else name), compression
 
 
+def matcher_for(pattern: str) -> Callable[[str], object]:
+    """Return a function that says whether a name matches a glob."""
+    from fsspec.utils import glob_translate
+
+    # A key such as "in//a.csv" has a folder with an empty name, which fsspec's expression for `**/` leaves out.
+    return re.compile(glob_translate(pattern).replace("(?:.+/)?", "(?:.*/)?")).match
+
+
 class Location:
     """A path or glob, split into a directory (`root`) and a `pattern` in it. Methods take names relative to `root`."""
 
@@ -155,17 +163,13 @@ class Location:
 
     def matches(self, pattern: str = "") -> list[FileInfo]:
         """Return the files that match `self.pattern` or another, by name. Wildcards do not match hidden files."""
-        from fsspec.utils import glob_translate
-
         may_be_literal = not pattern and not self.is_http  # a user's file may have a name such as "a[1].csv"
         pattern = pattern or self.pattern
         is_glob, wants_hidden = glob.has_magic(pattern), "/." in f"/{pattern}"
         info = None if is_glob and not may_be_literal else self._info(self.root + pattern + self._query)
         if info and info["type"] == "file":
             return [_file_info(pattern, info)]
-        # A key such as "in//a.csv" has a folder with an empty name, which fsspec's expression for `**/` leaves out.
-        is_match = re.compile(glob_translate(pattern).replace("(?:.+/)?", "(?:.*/)?")).match
-        search = partial(self._search, is_match=is_match, wants_hidden=wants_hidden)
+        search = partial(self._search, is_match=matcher_for(pattern), wants_hidden=wants_hidden)
         files: dict[str, FileInfo] = {}
         level = [_Folder("", pattern.split("/"))] if is_glob else []
         while level:

@@ -1,0 +1,54 @@
+"""`EarlierJob`, the part of `Files(..., continues=)` that knows about paths. See `palm.named_jobs.continuation`."""
+
+from __future__ import annotations
+
+import ast
+import glob
+import re
+from dataclasses import dataclass
+from typing import Callable
+
+from palm.connectors.files.source.finished_files import FinishedFiles
+from palm.connectors.files.source.full_paths import infer_root, root_of
+from palm.connectors.files.storage.locations import Location, error_text
+from palm.errors import BadRequest, ConnectorError
+from palm.named_jobs.continuation import NEW_FOLDER
+from palm.ports.journal import Transaction
+
+_URL = re.compile(r"""(?:direct )?Files\(('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
+"""Matches the start of `Files.describe`, which is the only place where release 0.8.0 stores a job's path."""
+
+
+@dataclass(frozen=True)
+class EarlierJob:
+    """Implements `Continues`. `locate` returns the location of the new job's source.
+
+    Releases up to 0.8.0 cannot load this class, and so refuse a pickle of a `Files` that has the option.
+    """
+
+    name: str
+    locate: Callable[[], Location]
+
+    def is_in(self, description: str) -> bool:
+        return f", continues={self.name!r}" in description
+
+    def find_root(self) -> str:
+        location = self.locate()
+        try:
+            # In a bucket, a directory vanishes with its last file.
+            is_missing = not glob.has_magic(location.pattern) and location.file_info(location.pattern) is None
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
+        return f"{root_of(location)}{location.pattern}/" if is_missing else root_of(location)
+
+    def export_files(self, tx: Transaction, job: int, description: str) -> tuple[str, dict[bytes, bytes]]:
+        match = _URL.match(description)
+        if match is None:
+            raise BadRequest(
+                f"continues={self.name!r} cannot be used, because the source {description:.300} is a Merge, or has a "
+                f"describe() that hides its path: {NEW_FOLDER}"
+            )
+        finished = FinishedFiles(job)
+        finished.load(tx)
+        root = infer_root(ast.literal_eval(match[1]), finished.listed_names())
+        return root, finished.with_full_paths(root)

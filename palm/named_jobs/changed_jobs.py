@@ -1,0 +1,49 @@
+"""The advice that ends a `JobChanged` error.
+
+An incremental job is never advised to replace its output: if its old inputs have been archived, one late row would then
+delete a whole partition.
+"""
+
+from __future__ import annotations
+
+from palm.named_jobs.continuation import NEW_FOLDER, find_successor, load_roots
+from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
+from palm.ports.journal import Transaction
+
+_REBUILD = f"To rebuild the output from all files, {NEW_FOLDER}"
+
+
+def general_advice(name: str, *, is_incremental: bool) -> str:
+    return _REBUILD if is_incremental else f"{_start_over(name)}. {OLD_OUTPUT_STAYS}"
+
+
+def advice_for_settings(tx: Transaction, namespace: str, job: JobInfo, *, is_incremental: bool) -> str:
+    """Return the advice for a run whose source, route or sinks differ from the job's. The flag describes the run."""
+    if ", incremental=True" in job.source:
+        return _advice_for_incremental(tx, namespace, job)
+    if is_incremental:
+        return (
+            f"{_start_over(job.name)}. The old output stays, so {NEW_FOLDER}. In the old folder, an incremental job "
+            "would repeat rows, and must not have replace=True, with which one late row deletes its whole partition"
+        )
+    return general_advice(job.name, is_incremental=False)
+
+
+def _advice_for_incremental(tx: Transaction, namespace: str, job: JobInfo) -> str:
+    if job.source.startswith("Merge(") or tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):
+        return f"A job with a Merge or with keyed state cannot be continued. {_REBUILD}"
+    if successor := find_successor(tx, namespace, job):
+        return f"Its new files are now read by the job {successor!r}, which continues it"
+    reminder = "Every run of this job needs the same continues=. " if load_roots(tx, job.id) else ""
+    first_step = "" if job.state == "finished" else "let it finish with its former settings, and then "
+    return (
+        f"{reminder}To change the job without reading its files again, {first_step}use another name with "
+        f"Files(..., incremental=True, continues={job.name!r}), or with --continues. {_REBUILD}"
+    )
+
+
+def _start_over(name: str) -> str:
+    return (
+        "To start over, use another name, or delete the job with `palm jobs delete` or "
+        f"client.named_jobs.delete({name!r})"
+    )
