@@ -239,7 +239,8 @@ def table_of(schema: Schema, rows: Rows, types: ColumnType) -> Any:
         except ValueError as error:
             raise ResultRejected(
                 f"the column {field.name!r} has the type {field.type} in the earlier files, which cannot hold the "
-                f"value unchanged ({error}): declare a type for all its values in the function's return hint"
+                f"value unchanged ({error}): declare a type for all its values in the function's return hint. "
+                "To change the column's type, start a new job in a new folder"
             ) from error
     return pyarrow.Table.from_arrays(arrays, schema=schema)
 

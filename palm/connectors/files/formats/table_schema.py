@@ -107,7 +107,8 @@ def _cast_column(array: Any, field: Any) -> Any:
         pass
     raise ResultRejected(
         f"the column {field.name!r} has the type {field.type} in the earlier results, which cannot hold these values "
-        f"of {array.type} unchanged: cast the column to one type in the function"
+        f"of {array.type} unchanged: cast the column to one type in the function. To change the column's type, start "
+        "a new job in a new folder"
     )
 
 
