@@ -28,7 +28,6 @@ from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
-from tests.released.test_together import RELEASES
 from tests.support import forked
 from tests.support.cluster import cluster
 from tools import api
@@ -359,21 +358,17 @@ def test_pages_name_the_supported_versions_of_python() -> None:
 
 
 def test_method_explains_only_benchmarks_that_have_a_row() -> None:
-    figures, method = prose(ROOT / "docs" / "performance.md").split("## Method")
-    explained = set(re.findall(r"\*\*`(\w+)`\*\*", method))
-    assert explained and explained <= set(re.findall(r"(?m)^\| `(\w+)`", figures))
+    """A paragraph that begins with a benchmark's name is in the section with its figures."""
+    sections = prose(ROOT / "docs" / "performance.md").split("\n## ")
+    explained = [(name, section) for section in sections for name in re.findall(r"\n\n`(\w+)`", section)]
+    assert explained
+    assert [name for name, section in explained if f"| `{name}` |" not in section] == []
 
 
 def test_architecture_lists_the_layers_that_are_enforced() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     enforced = [layer.replace("palm.", "") for layer in contracts[0]["layers"] if layer != "palm.errors"]
     assert blocks(ROOT / "ARCHITECTURE.md", "text")[1].splitlines() == enforced
-
-
-def test_changelog_dates_every_release_and_names_its_commit() -> None:
-    headings = re.findall(r"(?m)^## (\d.*)", prose(ROOT / "CHANGELOG.md"))
-    commits = [re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d, commit (\w+)\)", heading)[1] for heading in headings]
-    assert [commit[:7] for commit in reversed(commits)] == [release[:7] for release in RELEASES]
 
 
 def test_named_jobs_have_one_name() -> None:

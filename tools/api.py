@@ -84,7 +84,7 @@ RULES = {
     "Tasks": "task-rules django-rules",
     "Named jobs": "named-job-rules sql-and-kafka stream-rules",
     "Files": "file-formats file-jobs table-functions direct-job-rules",
-    "Production": "journal processes stops status gateway",
+    "Production": "journal processes stops status gateway known-limits",
     "Testing": "simulator check scenarios",
 }
 """The hand-written pages of docs/reference, as the index groups them."""

@@ -18,7 +18,7 @@ GROUPS: Final = {
     },
     "send work": {
         "call": "call a function with one message and print its result",
-        "job": "send each line of a file to a function or pipeline and print the results, one per line",
+        "job": "run a function or pipeline over lines of text, or with --name over CSV, Parquet, SQL or Kafka",
         "tasks": "enqueue, inspect, cancel and replay background tasks, and list their cron schedules",
         "jobs": "list, show, retry or delete the named jobs in a journal",
         "store": "read, write and watch keys in a server's store",

@@ -385,8 +385,8 @@ class Partitions(Input):
             with pytest.raises(ConnectorError, match=f"no longer has offset {lost.record.offset},"):
                 job.read_to_end()
             self.config["auto.offset.reset"] = "earliest"
-        # Limit in docs/guarantees.md: "A Kafka source with `"auto.offset.reset": "earliest"` skips records that
-        # retention has deleted."
+        # Limit in docs/reference/known-limits.md: "A Kafka source with `"auto.offset.reset": "earliest"` skips records
+        # that retention has deleted."
         job.counts[lost.lane] += 1
 
     def items_in(self, batch) -> list[Item]:

@@ -206,15 +206,15 @@ class Example:
         generated = rng.choice(["none", "drain", "crash"] * 2 + ["poison"] + list(FAULTS))
         self.fault = fault or generated
         self.excuses, self.late_ns = FAULTS[self.fault], TRANSIT_NS
-        # Limit in docs/guarantees.md: "A part of a scattered message that fails in this way, or misses its
-        # `part_deadline` in a fault, is a failed part like any other."
+        # Limit in docs/reference/known-limits.md: "A part of a scattered message that fails with `FateUnknown`, or
+        # misses its `part_deadline` in a fault, is a failed part like any other."
         if self.excuses.may_lose:
             self.script.policy = replace(self.script.policy, part_deadline=None)
         if is_drain_short:
             self.world.drain_ns = 30 * NS
-            # Limit in docs/reference/stops.md: "If a parallel server's leader stops, a message starts again after five
-            # seconds if it is scattered, or is running on an instance that is stopping. Its first run continues, and
-            # can make parts miss their `part_deadline`."
+            # Limit in docs/reference/known-limits.md: "If a parallel server's leader stops, a message starts again
+            # after five seconds if it is scattered, or is running on an instance that is stopping. Its first run
+            # continues, and can make parts miss their `part_deadline`."
             is_parallel = any(stage.server in ("parallel", "scatter") for stage in self.script.stages())
             if is_parallel and "dawdle" in self.script.actions:
                 self.excuses = self.excuses._replace(may_repeat=True)
@@ -228,8 +228,8 @@ class Example:
         self.stalled_ns, self.busy_until, self.crashes = 0, 0, 0
         self.names = list(dict.fromkeys(stage.server for stage in self.script.stages()))
         self.reduces = "reduce" in self.names
-        # Limit in docs/guarantees.md: "A part of a scattered message that fails in this way, or misses its
-        # `part_deadline` in a fault, is a failed part like any other."
+        # Limit in docs/reference/known-limits.md: "A part of a scattered message that fails with `FateUnknown`, or
+        # misses its `part_deadline` in a fault, is a failed part like any other."
         may_lose_part = self.excuses.may_lose and "scatter" in self.names and self.script.policy.partial != "fail"
         self.allows_at_most_once = not (self.reduces or may_lose_part)
         self.servers: list[ScriptedServer] = []
@@ -248,12 +248,12 @@ class Example:
         rng, world = self.rng, self.world
         self.busy_until = world.now
         if self.fault == "poison":
-            # Limit in docs/guarantees.md: "The exceptions are crashes of a reduction, of a sink that joins or orders
-            # messages, or of a stage after such a sink: another client's message that was there in all three crashes
-            # can become a dead letter too."
+            # Limit in docs/reference/known-limits.md: "The exceptions are crashes of a reduction, of a sink that joins
+            # or orders messages, or of a stage after such a sink: another client's message that was there in all three
+            # crashes can become a dead letter too."
             stages = takewhile(lambda stage: stage.server not in ("zip", "order", "reduce"), self.script.route)
-            # Limit in docs/guarantees.md: "The parts of a scattered message share their crashes and are not always
-            # isolated, so a poison part can crash more instances, and fail a harmless part or message."
+            # Limit in docs/reference/known-limits.md: "The parts of a scattered message share their crashes and are not
+            # always isolated, so a poison part can crash more instances, and fail a harmless part or message."
             stages = [stage for stage in stages if stage.server != "scatter"]
             self.script.poison = (rng.choice(stages).function, b"A1") if stages else None
         for job in self.jobs.values():
@@ -380,23 +380,23 @@ class Example:
         assert not message.is_never_started, "started although its error was definite"
         if call.tries:
             reach("a function is retried")
-            # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the
-            # count of tries can start again, and a cancellation can be lost."
+            # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+            # passed, the count of tries can start again, and a cancellation can be lost."
             is_handed_over = self.fault in ("drain", "restart", "resign", "lapse")
             backoff_ns = 0 if is_handed_over else BACKOFF_NS
             assert any(one.tries == call.tries - 1 and one.ends_at + backoff_ns <= call.started_at for one in earlier)
         repeated = [one for one in earlier if one.tries == call.tries]
         assert len(repeated) < 12, "a function runs again and again"
         is_retried = self.script.action(call.stage, call.payload) in ("recover", "keep raising")
-        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
-        # of tries can start again, and a cancellation can be lost."
+        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # passed, the count of tries can start again, and a cancellation can be lost."
         may_lose_count = is_retried and (self.excuses.may_repeat or self.fault in ("drain", "restart", "unable"))
         if repeated and not may_lose_count:
             reach("a function runs again after a fault")
             assert self.excuses.may_repeat and not spec.at_most_once, "a function ran twice"
-        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
-        # of tries can start again, and a cancellation can be lost. A cancellation can also miss a message that a full
-        # instance has rejected, or that is waiting for its turn in an ordered sink."
+        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # passed, the count of tries can start again, and a cancellation can be lost. A cancellation can also miss a
+        # message that a full instance has rejected, or that is waiting for its turn in an ordered sink."
         may_miss = (self.limit == SMALL_LIMIT and self.is_visited_twice) or call.stage.server == "order"
         if self.fault == "none" and not may_miss and message.status == Status.CANCELLED:
             assert call.started_at <= message.ended_at + NOTICE_NS, "started after it was cancelled"
@@ -436,8 +436,9 @@ class Example:
             failure = payload if isinstance(payload, Failure) else decode_failure(payload)
             assert {failure.reason.encode(), failure.text.rpartition(": ")[2].encode()} & failed[0].causes
             first_calls = [call for call in message.calls if call.header.stage == 0] if message else []
-            # Limit in docs/guarantees.md: "A `HandlerFailed` can be definite although the function ran more than once,
-            # if the leader of a parallel server retried or reassigned the message, or the network duplicated it."
+            # Limit in docs/reference/known-limits.md: "A `HandlerFailed` can be definite although the function ran more
+            # than once, if the leader of a parallel server retried or reassigned the message, or the network duplicated
+            # it."
             may_be_unaware = self.script.route[0].server in ("parallel", "scatter") or self.fault == "double"
             if len(first_calls) > 1 and not may_be_unaware:
                 reach("a message fails after several runs")
@@ -470,9 +471,9 @@ class Example:
         if self.reduces:
             return None if job.is_cancelled else self.check_reduction(job)
         assert (counts.delivered, state.usage.held_bytes) == (statuses[Status.OK] + statuses[Status.MANY], 0)
-        # Limit in docs/guarantees.md: "In a fault or a stop, a retry can come before its backoff has passed, the count
-        # of tries can start again, and a cancellation can be lost. A cancellation can also miss a message that a full
-        # instance has rejected, or that is waiting for its turn in an ordered sink."
+        # Limit in docs/reference/known-limits.md: "In a fault or a stop, a retry can come before its backoff has
+        # passed, the count of tries can start again, and a cancellation can be lost. A cancellation can also miss a
+        # message that a full instance has rejected, or that is waiting for its turn in an ordered sink."
         if self.fault == "none" and self.limit != SMALL_LIMIT:
             self.check_stop_requests(job)
         # Limit in docs/reference/servers.md: "The replacement can still repeat messages, so the function must be

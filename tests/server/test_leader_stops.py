@@ -115,8 +115,8 @@ def test_message_runs_once_or_restarts_early(place: str, seed: int) -> None:
     drain_s, stop_at_s = rng.choice([2, 8, 12]), rng.uniform(0.8, 3)
     at_most_once, is_job = rng.random() < 0.2, rng.random() < 0.3
     left_s = rng.choice([drain_s / 2, drain_s + rng.uniform(-0.05, 0.3), drain_s + rng.uniform(1, 6)])
-    # Limit in docs/guarantees.md: "A graceful stop fails nothing, on any route, if messages end within `--drain`
-    # and another instance takes over."
+    # Limit in docs/guarantees.md: "A graceful stop loses no message, on any route, if messages end within `--drain` and
+    # another instance takes over."
     if at_most_once:
         left_s = drain_s / 2
     duration_s = stop_at_s + left_s

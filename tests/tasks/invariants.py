@@ -189,8 +189,8 @@ class History:
             for first, second in pairwise(run for run in runs if run.task == task):
                 is_same_life = not self._replayed(task, first.start - LEASE_S, second.start)
                 # A rollback can revive a task that had ended, and that had given up its slot.
-                # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even if
-                # it is `at_most_once` or has a key."
+                # Limit in docs/reference/known-limits.md: "A task's stage runs again if its claim or its outcome was
+                # lost, even if it is `at_most_once` or has a key."
                 is_revived = self._had("rollback", None, first.start - LEASE_S, second.start)
                 if first.start < at < second.start and is_same_life and not is_revived:
                     running.add(task)
@@ -381,12 +381,12 @@ class History:
 
     def may_be_lost(self, at: float) -> bool:
         """Whether the journal may have lost a commit that was made, or acknowledged, at about that time."""
-        # Limit in docs/guarantees.md: "A lost enqueue, retry or cancellation stays lost."
+        # Limit in docs/reference/known-limits.md: "A lost enqueue, retry or cancellation stays lost."
         return self._had("rollback", None, at - 0.1, at + 0.1)
 
     def _may_have_lost_claim(self, run: Run) -> bool:
-        # Limit in docs/guarantees.md: "A task's stage runs again if its claim or its outcome was lost, even if it is
-        # `at_most_once` or has a key."
+        # Limit in docs/reference/known-limits.md: "A task's stage runs again if its claim or its outcome was lost, even
+        # if it is `at_most_once` or has a key."
         return self._had("rollback", None, run.start - LEASE_S, run.start)
 
     def _may_be_taken_over(self, run: Run, at: float) -> bool:

@@ -71,7 +71,7 @@ class Attempts:
         caveat = ", and it may have been applied" if self.may_be_applied and self.operation not in _READS else ""
         details = f"{self.operation} within {self.total_ns / 1e9:.1f} s{caveat}: {self._summary}"
         if self._was_connected:
-            return RegistryTimeout(f"etcd did not answer {details}; check its quorum and its disk, or raise timeout_s")
+            return RegistryTimeout(f"etcd did not answer {details}; check its quorum, its disk and both machines' load")
         if any("no leader" in failure.text for failure in self._by_endpoint.values()):
             unavailable_advice = "too few etcd members are up for a quorum: bring the others back"
         return RegistryUnavailable(f"no etcd endpoint served {details}; {unavailable_advice}")
