@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
 
 from palm.cli.cluster import as_json, open_client, stages
+from palm.cli.column_types import TYPES, column_types
 from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, failure_summary, origin_entry
 from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from palm.named_jobs.run import Run
     from palm.wire.source_record import Record
 
-_CSV_OPTIONS = ("delimiter", "quoting", "nulls", "decimal", "date_format")
+_CSV_OPTIONS = ("delimiter", "quoting", "nulls", "types", "decimal", "date_format")
 _FILE_OPTIONS = ("format", "chunk", "select", "encoding", "skip_lines", *_CSV_OPTIONS)
 _SINK_OPTIONS = ("replace", "partition_by")
 _NIGHTLY_OPTIONS = ("incremental", "continues", *_SINK_OPTIONS)
@@ -98,6 +99,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--quoting", action=argparse.BooleanOptionalAction, help="let quote marks enclose CSV cells (default: detected)"
     )
     group.add_argument("--nulls", action="append", metavar="TEXT", help="CSV text for a missing value; repeatable")
+    group.add_argument(
+        "--types",
+        action="extend",
+        type=column_types,
+        metavar="COLUMN=TYPE[,...]",
+        help=f"types of CSV columns, such as price=float,zip=str; a type is one of {', '.join(TYPES)}",
+    )
     group.add_argument("--decimal", metavar="CHAR", help="decimal separator in CSV files (default: detected)")
     group.add_argument("--date-format", metavar="FORMAT", help="strptime format of CSV dates (default: detected)")
     group.add_argument("--query", metavar="SQL", help="read the rows of a query whose first column is unique")

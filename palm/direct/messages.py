@@ -21,6 +21,7 @@ from palm.connectors.files.formats.csv_rows import FileDecisions, Survey
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.direct.splits import InputSplit, Slice, WrittenFile, WrittenTable
 from palm.errors import BadRequest
+from palm.named_jobs.frame_warnings import Finding
 
 _CLASSES: tuple[Any, ...] = (bool, int, float, str, bytes, dict, list, Decimal, UUID, date, datetime, time, timedelta)
 _COLUMN_TYPES = {cls.__name__: cls for cls in _CLASSES} | {f"{cls.__name__} | None": cls | None for cls in _CLASSES}
@@ -173,6 +174,9 @@ class Answer(Struct, kw_only=True):
     conclusions: Conclusions | None = None
     needed_survey: Survey | None = None
     """The survey without which the rest cannot be read."""
+    findings: list[Finding] = []
+    leading_failures: int = 0
+    """How many of the failures came before the first message that was delivered, if there is one."""
 
 
 def encode_request(request: SplitRequest, *, needs_current_worker: bool) -> bytes:

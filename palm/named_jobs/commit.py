@@ -360,6 +360,8 @@ class Commit:
             ]
             tx.executemany("INSERT INTO palm_failures VALUES (?, ?, ?, ?, ?)", rows)
             counts.update(map(ledger_column_for, errors.values()))
+            if first_chunks := self._shared.traits.first_chunks:
+                first_chunks.add_failures(errors)
 
     # -- sinks --------------------------------------------------------------------------------------------------------
 

@@ -47,6 +47,12 @@ class DataWarnings:
         """Log `text` as one line, and do not remember it."""
         log.warning("job %r: %s", self._job_name, " ".join(text.splitlines()))
 
+    def suppress(self, kind: str, subject: str) -> None:
+        """Keep a warning from appearing for the rest of the job's life."""
+        key = _key_of(kind, subject)
+        if self._reserve(key):
+            self._unsaved.append(key)
+
     def has_warned(self, kind: str, subject: str) -> bool:
         return _key_of(kind, subject) in self._warned
 

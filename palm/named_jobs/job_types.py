@@ -16,6 +16,7 @@ from palm.errors import MessageFailed, NoSuchFunction
 from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
 from palm.named_jobs.data_warnings import DataWarnings
+from palm.named_jobs.frame_warnings import FrameWarnings
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.named_jobs.stored_records import RecordKind, SourceTypes
 from palm.named_jobs.streams.tables import StateTable
@@ -66,6 +67,7 @@ class JobTypes:
         saved: The JSON of `source` and `marked` that is in the journal.
         has_pairs: Whether the results are the pairs of a map-reduce.
         warnings: The job's warnings about its data.
+        frames: The differences from pandas that the source and the sinks have found.
     """
 
     def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = _undescribed):
@@ -74,6 +76,7 @@ class JobTypes:
         self.saved = self.dump()
         self.has_pairs = False
         self.warnings = DataWarnings()
+        self.frames = FrameWarnings()
         self._warned_sinks: set[str] = set()
         self._has_warned_of_text = False
         self._returns: set[str] = set()
@@ -87,8 +90,8 @@ class JobTypes:
         self._replaced_names: set[bytes] = set()
 
     def __getstate__(self) -> dict[str, Any]:
-        # An earlier release could not unpickle a source or sink that refers to the class of the warnings.
-        return {name: value for name, value in vars(self).items() if name != "warnings"}
+        # An earlier release could not unpickle a source or sink that refers to the classes of the warnings.
+        return {name: value for name, value in vars(self).items() if name not in ("warnings", "frames")}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         JobTypes.__init__(self)  # sets the attributes that a source or sink pickled by an earlier release lacks
@@ -132,6 +135,10 @@ class JobTypes:
 
     def takes_tables(self) -> bool:
         return self.parameter() in ("arrow", "pandas")
+
+    def is_known_to_take_tables(self) -> bool:
+        """Like `takes_tables`, but False if the answer would need a request to the server."""
+        return 0 in self._columns and self.takes_tables()
 
     def returns_tables(self) -> bool:
         """Whether the hints say that every result is a table or an array. It needs `fetch_result`."""

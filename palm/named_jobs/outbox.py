@@ -181,6 +181,8 @@ class OutboxWriter:
 
     def _remove(self, last_commit: int, size_bytes: int, rejections: list[Rejection], tx: Transaction) -> None:
         rejected = save_rejections(tx, self._job.id, self._index, rejections, self._traits.is_stateful)
+        if rejected and self._traits.first_chunks:
+            self._traits.first_chunks.add_failures(rejected)
         is_large_on_sqlite = size_bytes >= MAX_OUTPUT_BYTES and self._journal.dialect == "sqlite"
         with _without_zeroing(tx) if is_large_on_sqlite else nullcontext():
             tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])

@@ -22,6 +22,8 @@ from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_posit
 from palm.named_jobs.connector import Connector, FileConnector, JobContext, Sink, Source
 from palm.named_jobs.data_warnings import DataWarnings, save_warnings, stored_warnings_query
 from palm.named_jobs.direct_run import DirectEngine, DirectRun
+from palm.named_jobs.first_chunks import FirstChunks, first_failures_query
+from palm.named_jobs.frame_warnings import FrameWarnings
 from palm.named_jobs.iterable_sources import description_of, hooks_of
 from palm.named_jobs.iterator_source import IterableSource
 from palm.named_jobs.job_journal import START_RETRY_S, CommitsLost
@@ -257,7 +259,8 @@ class NamedJobRunner:
         if tx.execute("SELECT 1 FROM palm_streams WHERE job = ?", [job.id]):  # a new stream waits for its servers first
             save_owner(job.id, self._core, tx)
         chunks_query = "SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id]
-        chunks, warnings = tx.execute_batch([chunks_query, stored_warnings_query(job.id)])
+        queries = [chunks_query, stored_warnings_query(job.id), first_failures_query(job.id)]
+        chunks, warnings, failures = tx.execute_batch(queries)
         shared.open_messages.chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
@@ -266,6 +269,10 @@ class NamedJobRunner:
         shared.traits.types = JobTypes(self._route, partial(fetch_columns, self._core))
         shared.traits.types.load(tx, job.id)
         shared.traits.types.warnings = DataWarnings(job.name, warnings)
+        shared.traits.types.frames = FrameWarnings(shared.traits.types.warnings)
+        if not job.ledger.delivered:
+            source = job.source.removeprefix(DIRECT_PREFIX)
+            shared.traits.first_chunks = FirstChunks(job.name, source, shared.traits.types, failures)
         if self._is_incremental:
             is_read = continuation.is_continued(job)
         claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Mapping, Sequence
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
 from palm.connectors.files.source.chunks import ROW_FORMATS
-from palm.connectors.files.source.column_options import check_column_options
+from palm.connectors.files.source.column_options import check_column_options, warn_of_unused_types
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
 from palm.connectors.files.source.incremental_source import IncrementalSource
@@ -302,6 +302,7 @@ class FilesInternals:
             raise ConnectorError(f"{location.url} cannot be read: {error_text(error)}") from error
         self._files._check_sinks(location, listing)
         check_column_options(self.read_options, location.url, listing)
+        warn_of_unused_types(self.read_options, location.url, listing, self._files._types.warnings)
         return location, listing
 
 

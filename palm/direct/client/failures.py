@@ -51,6 +51,11 @@ class EndedRows:
             [sent, self.delivered, counts["failed"], counts["expired"], counts["dead_lettered"], self.job],
         )
 
+    def errors(self, count: int) -> dict[int, PalmError]:
+        """Return the errors of the first `count` failed rows, by sequence number."""
+        rows = enumerate(self.failed_rows[:count], self.first_sequence)
+        return {sequence: self._error_of(row, sequence) for sequence, row in rows}
+
     def _write_inputs(self, tx: Transaction, rows: dict[int, FailedRow]) -> None:
         first = self.first_sequence
         ids = pack([row.id for row in rows.values()])

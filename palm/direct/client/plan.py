@@ -214,6 +214,10 @@ class Plan:
             failed_rows=[row for row in answer.failures if row.file is not None],
             failed_keys=[row for row in answer.failures if row.file is None],
         )
+        if self._traits.first_chunks and self._traits.types.is_known_to_take_tables():
+            # An answer's failures get its first sequence numbers, even those that came after a success.
+            leading = answer.leading_failures if answer.delivered else len(ended.failed_rows)
+            self._traits.first_chunks.add_failures(ended.errors(leading))
         self.rows += ended.delivered + len(ended.failed_rows)
         return ended
 

@@ -89,6 +89,8 @@ class Outputs:
         return True
 
     def add(self, rows: Rows, outcomes: list[Outcome]) -> None:
+        if not self._answer.delivered:
+            self._answer.leading_failures = len(self._answer.failures)
         classes = classes_of(outcomes)
         if classes <= SUCCESS_CLASSES:
             block = _Succeeded(rows, range(len(outcomes)), outcomes)

@@ -14,6 +14,7 @@ from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.formats.text import byte_offset_of
 from palm.connectors.files.source import chunks
 from palm.connectors.files.source.file_source import BATCH_BYTES
+from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.text.printable import encodable
@@ -136,6 +137,7 @@ class RangeReader:
         self.reader, self.format = open_reader(
             location, name, self.options, types, self._hinted_fields, stack, decisions
         )
+        self._checks = FrameChecks(location.url, self.reader, self.options, types)
         partitions = Partitions([], request.text_columns)
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
         _, compression = split_compression(name)
@@ -278,6 +280,7 @@ class RangeReader:
             table = in_selected_order(table, constants, self.options.select)
             if not sends_tables:
                 return _Chunk(Block([line], [chunks.parquet_file_of(table, constants)]), len(table) - 1)
+            self._checks.check_parquet(table, reader.row_count)
             chunk = chunks.chunk_of_parquet(table, name, line, constants, self._types)
         else:
             lines, records = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
@@ -285,6 +288,7 @@ class RangeReader:
                 messages = chunks.file_and_failures(records, reader, self.format, constants)
                 return _Chunk(Block(list(lines[:1]) * len(messages), messages), len(lines) - len(messages))
             line, chunk = lines[0], chunks.chunk_of_text(records, name, lines, reader, constants, self._types)
+            self._checks.check_text(chunk.table)
         if chunk.table is None:
             return _Chunk(Block([line] * len(chunk.ids), chunk.failures), 0, chunk.ids)
         messages = [self._payload_of(chunk.table, is_unencoded), *chunk.failures]

@@ -16,6 +16,7 @@ from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
 from palm.connectors.files.sink.folder_layout import file_name_for
+from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.partitioning import Partitioner, hints_without
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
@@ -58,6 +59,7 @@ class SinkFiles:
             raise BadRequest(f"{target.scratch!r:.80} is not the hidden directory of a job")
         allowed.check_name(target.url, self.location, target.scratch)
         self._files = AttemptFiles(self.location, target.scratch)
+        self._index_check = IndexCheck(self.location.url, target.format, types)
         self._is_folder = "{id}" in self.location.pattern
         self._is_parquet_folder = self._is_folder and target.format == "parquet"
         self._has_table_files = self._is_parquet_folder and types.returns_tables()
@@ -97,6 +99,7 @@ class SinkFiles:
             self._add_lines_as_tables(encode_lines(output, "parquet"), output.types)
         elif lines := encode_lines(output, self.target.format):  # empty tables have no lines
             self._add_lines(lines, output.types)
+        self._index_check.check(output.payloads)
 
     def add_flat(self, fields: Fields, blocks: list[Rows]) -> bool:
         """Add flat results without JSON, if they have exactly the columns of a Parquet folder. Returns whether so."""

@@ -209,6 +209,16 @@ class CsvRows:
     def tell(self) -> Any:
         return None if self._pending_lines else self.text.tell()
 
+    def first_cells(self) -> dict[str, tuple[str, ...]]:
+        """Return the cells of each column in the sample of the file's beginning, wherever the reader is."""
+        lines = _lines_of(self.text.sample)[self._skip_lines :]
+        reader = self._parse(lines if self.text.is_sample_complete else lines[:-1])
+        rows: list[list[str]] = []
+        while block := _read_leniently(reader):
+            rows += [row for row in block if len(row) >= self._width and "".join(row).strip(BLANK)]
+        header_rows = 0 if self._options.columns else 1
+        return dict(zip(self._columns, zip(*rows[header_rows:], strict=False), strict=False))
+
     def survey(self, survey: Survey) -> None:
         """Make a pass through the file now, unless its conclusion is known."""
         if survey == "spellings":

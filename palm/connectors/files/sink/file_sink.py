@@ -24,6 +24,7 @@ from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import Opener, encode_lines, tables_of, write_file
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.sink.folder_layout import file_name_for
+from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.merge_progress import MergeProgress
 from palm.connectors.files.sink.record_folder import Attempt, RecordFolder
 from palm.connectors.files.sink.source_end import never_ends
@@ -33,6 +34,7 @@ from palm.connectors.files.storage.many_files import find_missing, real_paths, r
 from palm.connectors.files.write_options import WriteOptions
 from palm.errors import BadRequest, ConnectorError, PalmError
 from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
@@ -71,6 +73,7 @@ class FileSink:
         self.csv_options = delimiter, options.spreadsheet
         self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
         self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
+        self._index_check = IndexCheck(location.url, self.format, job.types or JobTypes())
         self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
         self.uploads_each_result = self.format == "whole" and location.has_buckets
         self.linger_s = 0.0 if self.format == "whole" else LINGER_S
@@ -143,6 +146,10 @@ class FileSink:
             )
 
     def write(self, output: Output) -> None:
+        self._write_output(output)
+        self._index_check.check(output.payloads)
+
+    def _write_output(self, output: Output) -> None:
         with self._translate_errors():
             if self.format == "whole":
                 self._write_whole_files(output)

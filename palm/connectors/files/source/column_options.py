@@ -1,14 +1,16 @@
-"""Checks that the options which name columns suit the listed files: `select` is for Parquet, and `columns` for CSV."""
+"""Checks that the options which name columns suit the listed files: `select` is for Parquet, and the rest for CSV."""
 
 from __future__ import annotations
 
 import logging
 from typing import Sequence
 
+from palm.connectors.files.formats.folder_cells import cells_in
 from palm.connectors.files.formats.readers import format_of
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.storage.locations import FileInfo, split_compression
 from palm.errors import BadRequest
+from palm.named_jobs.data_warnings import DataWarnings
 
 
 def check_column_options(options: ReadOptions, url: str, listing: Sequence[FileInfo]) -> None:
@@ -25,6 +27,22 @@ def check_column_options(options: ReadOptions, url: str, listing: Sequence[FileI
             "some columns of Parquet files, use select=",
             url,
         )
+
+
+def warn_of_unused_types(options: ReadOptions, url: str, listing: Sequence[FileInfo], warnings: DataWarnings) -> None:
+    """Warn of the entries of `types` that apply neither to a CSV file nor to a folder such as `day=2026-12-01`."""
+    if not options.types or not listing or any(_may_have_format(file, "csv", options) for file in listing):
+        return
+    in_folders = {column for file in listing for column in cells_in(file.name)}
+
+    def describe(columns: list[str]) -> str:
+        return (
+            f"types= has no effect on {', '.join(map(repr, columns))} in {url}, because it applies only to CSV files "
+            "and partition folders: omit it and convert the values in the function, or pass format='csv' if the files "
+            "are CSV"
+        )
+
+    warnings.warn_of_all("unused type", [column for column in options.types if column not in in_folders], describe)
 
 
 def _may_have_format(file: FileInfo, format: Format, options: ReadOptions) -> bool:

@@ -17,6 +17,7 @@ from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.readers import Reader, open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
+from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
@@ -94,6 +95,7 @@ class FileSource:
         opens the files again.
         """
         self._reader: Reader | None = None
+        self._checks: FrameChecks | None = None
         self._line_jumps: dict[int, int | None] = {}
         """The line of each record that was read last, by its index, unless it follows from the record before it."""
         self._format: Format = "whole"
@@ -163,6 +165,7 @@ class FileSource:
     def _next_chunk(self, chunk_rows: int) -> Batch:
         """Read one message with several records, and one for each record among them that is unreadable."""
         file, reader, constants = self._current.file, self._reader, self._constants
+        assert self._checks is not None, "a file is open"
         as_table = chunks.sends_tables(self._format, self._types)
         if isinstance(reader, ParquetRows):
             first_row = self._current.records + 1
@@ -172,6 +175,7 @@ class FileSource:
             origins = {0: Record(file=encodable(file), line=first_row)}
             if not as_table:
                 return RecordBatch([chunks.parquet_file_of(table, constants)], self._position(), records=origins)
+            self._checks.check_parquet(table, reader.row_count)
             chunk = chunks.chunk_of_parquet(table, file, first_row, constants, self._types)
         else:
             records, _ = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
@@ -181,6 +185,7 @@ class FileSource:
                 return self._chunk_batch(messages, None, origins)
             lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
             chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
+            self._checks.check_text(chunk.table)
         tables = [] if chunk.table is None else [chunks.payload_of(chunk.table)]
         return self._chunk_batch([*tables, *chunk.failures], chunk.ids, origins)
 
@@ -256,6 +261,7 @@ class FileSource:
         self._reader, self._format = open_reader(
             self._location, file.name, self._options, self._types, fields, self._stack
         )
+        self._checks = FrameChecks(self._location.url, self._reader, self._options, self._types)
         self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
         return True
 

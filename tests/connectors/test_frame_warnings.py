@@ -1,0 +1,249 @@
+"""The warnings about data frames: when they appear, when they do not, and that their remedies work."""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pandas
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import palm
+from palm.cli import job
+from palm.cli.parser import CommandParser
+from palm.testing import Simulation
+from tests.connectors.frame_jobs import FrameJobs, pasted_options
+from tests.support.cluster import cluster
+
+DAYS = pandas.date_range("2026-12-01", periods=3)
+SHOP = """
+import palm, pandas
+
+class Shop(palm.RegisteredServer):
+    def total(self, orders: pandas.DataFrame) -> pandas.DataFrame:
+        return orders.assign(total=orders["price"] + orders["shipping"])[["total"]]
+"""
+
+
+@pytest.fixture(params=["ordinary", "direct"])
+def jobs(request: pytest.FixtureRequest, sim: Simulation, tmp_path: Path) -> FrameJobs:
+    return FrameJobs(sim, tmp_path, direct=request.param == "direct")
+
+
+def write(jobs: FrameJobs, name: str, text: str) -> None:
+    (jobs.folder / name).parent.mkdir(parents=True, exist_ok=True)
+    (jobs.folder / name).write_text(text)
+
+
+def pasted_flags(warning: str) -> list[str]:
+    return shlex.split(warning.split("`")[1])
+
+
+def parse_flags(flags: list[str]) -> Any:
+    job.add_arguments(parser := CommandParser())
+    return parser.parse_args(["shop.total", *flags])
+
+
+# -- once in a job's life ---------------------------------------------------------------------------------------------
+
+
+def test_each_column_is_named_on_one_night_only(jobs: FrameJobs) -> None:
+    suggested = []
+    for night, rows in enumerate(["1,,007", "2,,123", "3,4.5,123", "4,5.5,123"]):
+        for part in "ab":
+            write(jobs, f"in/{night}{part}.csv", f"a,b,code\n{rows}\n")
+        suggested.append([pasted_options(text) for text in jobs.start("in/*.csv", name="nights", incremental=True)])
+    assert suggested == [[{"types": {"a": int}}], [], [{"types": {"b": float}}], []]
+    assert jobs.start("in/*.csv", name="another")
+
+
+def test_warnings_can_be_switched_off(jobs: FrameJobs, caplog: pytest.LogCaptureFixture) -> None:
+    write(jobs, "in.csv", "a\n1\n")
+    caplog.set_level(logging.ERROR, "palm.client.data")
+    assert not jobs.start("in.csv")
+
+
+def test_pickled_files_do_not_need_the_modules_of_the_warnings() -> None:
+    assert b"warnings" not in pickle.dumps(palm.Files("in.csv"))
+
+
+# -- numbers in CSV ---------------------------------------------------------------------------------------------------
+
+
+def test_suggested_types_fit_their_columns_in_python_and_in_a_shell(jobs: FrameJobs) -> None:
+    columns = {
+        "count": (["1", " -2", "0"], int),
+        "it's, a=$1": (["1", "0.5", "1e3"], float),
+        "comma": (["19,5", "2", "3"], float),
+        "gaps": (["1", "NA", "-nan"], float),
+        "paid": (["True", "false", "TRUE"], bool),
+        "zip": (["90210", "10115", "01234"], None),
+        "account": (["1" * 20, "1", "2"], None),
+        "house": (["1", "2", "3a"], None),
+        "empty": (["", "", ""], None),
+    }
+    rows = zip(*([name, *cells] for name, (cells, _) in columns.items()), strict=True)
+    write(jobs, "in/year=2026/a.csv", "".join(";".join(row) + "\n" for row in rows))
+    [warning] = jobs.start("in/*/*.csv", chunk=1)
+    types = {name: cls for name, (_, cls) in columns.items() if cls} | {"year": int}
+    assert "first rows" in warning
+    assert pasted_options(warning) == {"types": types, "nulls": ["-nan", "NA"]}
+    args = parse_flags(pasted_flags(warning))
+    assert (dict(args.types), args.nulls) == (types, ["-nan", "NA"])
+    assert not jobs.start("in/*/*.csv", **pasted_options(warning))
+    assert [row["comma"] for row in jobs.rows()] == [19.5, 2, 3]
+
+
+def test_column_that_starts_empty_is_judged_by_its_first_values(jobs: FrameJobs) -> None:
+    write(jobs, "in.csv", "name,late\n" + f"{'x' * 1000},\n" * 100 + "y,1.5\n")
+    assert pasted_options(*jobs.start("in.csv", chunk=50)) == {"types": {"late": float}}
+
+
+def test_declared_text_other_text_and_arrow_tables_are_quiet(jobs: FrameJobs) -> None:
+    write(jobs, "in.csv", "id,zip,paid,day\n1,01234,True,2026-12-01\n")
+    assert not jobs.start("in.csv", route="frames.arrow")
+    assert not jobs.start("in.csv", types={"id": str})
+    assert jobs.rows() == [{"id": "1", "zip": "01234", "paid": "True", "day": "2026-12-01"}]
+
+
+def test_types_that_no_file_uses_are_named(jobs: FrameJobs) -> None:
+    write(jobs, "in/day=1/a.jsonl", '{"price": "1.5"}\n')
+    [warning] = jobs.start("in/*/*", types={"day": str, "price": float})
+    assert "types= has no effect on 'price' in" in warning
+    assert not jobs.start("in/*/*", lambda frame: frame.astype({"price": float}), types={"day": str})
+    assert jobs.rows() == [{"price": 1.5, "day": "1"}]
+    write(jobs, "in/day=1/b.csv", "price\n2\n")
+    assert not jobs.start("in/*/*", types={"day": str, "price": float}, suffix="jsonl")
+
+
+@pytest.mark.parametrize("text", ["price", "price=double,id=int", "price=float,id", ""])
+def test_invalid_types_are_a_usage_error(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        parse_flags(["--types", text])
+    assert "float" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_palm_job_shows_a_workers_finding_once_and_accepts_its_flags(tmp_path: Path, postgres_url: str) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "a.csv").write_text("price,shipping\n120,5\n")
+    with cluster() as real:
+        real.serve("--allow-files", str(tmp_path), script=str(tmp_path / "shop.py"))
+
+        def run(name: str, *flags: str) -> str:
+            files = "--in", f"{tmp_path}/*.csv", "--out", f"{tmp_path}/{name}/{{id}}.jsonl", "--incremental"
+            done = real.palm("job", "shop.total", "--name", name, "--direct", "--journal", postgres_url, *files, *flags)
+            assert done.returncode == 0, done.stderr
+            return done.stderr.decode()
+
+        flags = pasted_flags(run("text"))
+        assert "numeric" not in run("numbers", *flags)
+        (tmp_path / "b.csv").write_text("price,shipping\n1,2\n")
+        assert "numeric" not in run("text")
+    assert [file.read_text() for file in tmp_path.glob("numbers/*.jsonl")] == ['{"total":125}\n']
+
+
+# -- missing integers -------------------------------------------------------------------------------------------------
+
+
+def test_suggested_cast_keeps_the_rows_with_a_missing_integer(jobs: FrameJobs) -> None:
+    pq.write_table(pa.table({"id": range(4), "code": [500, 404, None, None]}), jobs.folder / "in.parquet")
+    [warning] = jobs.start("in.parquet", lambda df: df[df.code != 404], chunk=1)
+    assert [row["id"] for row in jobs.rows()] == [0]
+    cast = warning.partition("df = ")[2].partition(". ")[0]
+    jobs.start("in.parquet", lambda df: df[eval(cast).code != 404], chunk=1)
+    assert [row["id"] for row in jobs.rows()] == [0, 2, 3]
+
+
+def test_suggested_type_keeps_the_csv_rows_with_a_missing_integer(jobs: FrameJobs) -> None:
+    write(jobs, "in.csv", "id,code\na,404\nb,\n")
+    [warning] = jobs.start("in.csv", types={"code": int})
+    assert not jobs.start("in.csv", lambda df: df[df.code != 404], **pasted_options(warning))
+    assert jobs.rows() == [{"id": "b", "code": None}]
+
+
+@pytest.mark.parametrize("select", [None, ["code"]])
+def test_column_that_pandas_reads_as_nullable_too_is_quiet(jobs: FrameJobs, select: list[str] | None) -> None:
+    pandas.DataFrame({"id": 1, "code": [1, None]}, dtype="Int64").to_parquet(jobs.folder / "in.parquet")
+    assert not jobs.start("in.parquet", select=select)
+
+
+# -- the index --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("index", [DAYS, pandas.RangeIndex(1, 4, name="index")])
+def test_index_that_is_not_read_arrives_after_reset_index(jobs: FrameJobs, index: Any) -> None:
+    frame = pandas.DataFrame({"x": 1.5}, index=index)
+    frame.to_parquet(jobs.folder / "in.parquet")
+    [warning] = jobs.start("in.parquet", chunk=1)
+    assert "df.reset_index().to_parquet" in warning
+    frame.reset_index().to_parquet(jobs.folder / "in.parquet")
+    assert not jobs.start("in.parquet")
+    assert [row["index"] for row in jobs.rows()] == list(index)
+
+
+def test_named_index_must_be_selected_and_returned(jobs: FrameJobs) -> None:
+    pandas.DataFrame({"x": 1.5}, index=DAYS.rename("day")).to_parquet(jobs.folder / "in.parquet")
+    for warnings in jobs.start("in.parquet", lambda df: df[["x"]], chunk=1), jobs.start("in.parquet", select=["x"]):
+        assert len(warnings) == 1 and "index ('day')" in warnings[0]
+    assert not jobs.start("in.parquet", lambda df: df[["day", "x"]], select=["x", "day"])
+    assert [row["day"] for row in jobs.rows()] == list(DAYS)
+
+
+@pytest.mark.parametrize(("suffix", "keys"), [("csv", DAYS), ("jsonl", [*"abc"]), ("parquet", [7001, 7002, 9000])])
+def test_unnamed_index_of_a_result_arrives_after_reset_index(jobs: FrameJobs, suffix: str, keys: Any) -> None:
+    def scores(frame: pandas.DataFrame) -> pandas.DataFrame:
+        return pandas.DataFrame({"score": 0.5}, index=frame["key"].to_numpy())
+
+    pandas.DataFrame({"key": keys}).to_parquet(jobs.folder / "in.parquet")
+    [warning] = jobs.start("in.parquet", scores, suffix=suffix)
+    assert "return df.reset_index()" in warning and str(jobs.output) in warning
+    assert not jobs.start("in.parquet", lambda frame: scores(frame).reset_index())
+    assert [row["index"] for row in jobs.rows()] == list(keys)
+
+
+def test_row_numbers_and_copies_of_columns_are_dropped_quietly(jobs: FrameJobs) -> None:
+    frame = pandas.DataFrame({"key": [f"k{number}" for number in range(6000)]})
+    frame.sample(2000, random_state=1).to_parquet(jobs.folder / "in.parquet")
+    assert not jobs.start("in.parquet", lambda df: df.iloc[[1999, 3, 1500]])
+    assert not jobs.start("in.parquet", lambda df: df.set_index("key", drop=False))
+
+
+# -- the first chunks -------------------------------------------------------------------------------------------------
+
+
+def write_ids(jobs: FrameJobs, name: str, count: int) -> None:
+    write(jobs, name, "".join(f'{{"id": {number}}}\n' for number in range(count)))
+
+
+@pytest.mark.parametrize(("failing", "warns"), [(range(20), True), (range(19), False), (range(1, 22), False)])
+def test_only_twenty_failures_before_any_success_are_a_warning(jobs: FrameJobs, failing: range, warns: bool) -> None:
+    write_ids(jobs, "in.jsonl", 22)
+    warnings = jobs.start("in.jsonl", lambda df: df[["misspelt" if df.id[0] in failing else "id"]], name="a", chunk=1)
+    assert ["misspelt" in text and "stored in the journal" in text for text in warnings] == [True] * warns
+    assert jobs.run.ledger.delivered == 22 - len(failing)
+
+
+def test_failed_chunks_count_across_runs_and_succeed_after_a_retry(jobs: FrameJobs) -> None:
+    options: Any = {"name": "a", "chunk": 1, "incremental": True}
+    counts = []
+    for night, chunks in enumerate([19, 1, 1]):
+        write_ids(jobs, f"{night}.jsonl", chunks)
+        write(jobs, f"{night}-unreadable.jsonl", "7\n")
+        counts.append(len(jobs.start("*.jsonl", lambda df: df[["misspelt"]], **options)))
+    assert counts == [0, 1, 0]
+    jobs.client.named_jobs.retry("a")
+    assert not jobs.start("*.jsonl", **options)
+    assert len(jobs.rows()) == 21
+
+
+def test_rejected_chunks_count_and_single_rows_do_not(jobs: FrameJobs) -> None:
+    write_ids(jobs, "in.jsonl", 20)
+    [warning] = jobs.start("in.jsonl", lambda df: df + float("inf"), chunk=1, suffix="jsonl")
+    assert "first 20 chunks" in warning and "rejected" in warning
+    assert not jobs.start("in.jsonl", route="frames.refuse_row")
