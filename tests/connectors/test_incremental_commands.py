@@ -41,6 +41,22 @@ def test_each_night_reports_its_own_counts_and_failures(shell: Shell, tmp_path: 
     assert sorted(line for file in tmp_path.glob("out/*.jsonl") for line in file.read_text().split()) == ["2", "4"]
 
 
+@pytest.mark.parametrize("journal", ["sqlite", "postgresql"])
+def test_flag_continues_a_job_whose_command_then_adds_nothing(shell: Shell, tmp_path: Path, journal, request) -> None:
+    if journal == "postgresql":
+        shell.journal = request.getfixturevalue("postgres_url")
+    (inbox := tmp_path / "in").mkdir()
+    files = ("--in", inbox, "--out", tmp_path / "out/{id}.jsonl", "--incremental")
+    first = ("letters.odd", "--name", "first", *files)
+    second = ("letters.echo", "--name", "second", "--continues", "first", *files)
+    (inbox / "a.txt").write_text("2\n3\n")
+    assert [shell.job(*command)[0] for command in (first, second)] == [1, 0]
+    (inbox / "b.txt").write_text("5\n")
+    for command, added in (first, 0), (second, 1):
+        code, out, _ = shell.job(*command, "--json")
+        assert (code, json.loads(out)["added"]) == (0, {"files": added, "rows": added})
+
+
 def test_failed_row_is_listed_with_its_file_and_line(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("2\n\n4\n5\n")
     shell.job("letters.odd", "--name", "odd", "--in", tmp_path / "a.txt")
@@ -65,6 +81,7 @@ def test_direct_job_without_output_warns_and_is_not_done_before_it_has_read(
     [
         (["--incremental"], "add --name"),
         (["--name", "a", "--incremental"], "--incremental needs files"),
+        (["--name", "a", "--continues", "b"], "add --incremental"),
         (["--name", "a", "--replace"], "need a folder"),
         (["--name", "a", "--partition-by", "day", "--table", "days"], "need a folder"),
     ],

@@ -49,6 +49,10 @@ class Job:
         client = self._start(age, **options)
         assert client.wait(WAIT_S) == 0, client.output
 
+    def check_refused(self, age: str, **options: object) -> None:
+        client = self._start(age, **options)
+        assert client.wait(WAIT_S) == 1 and "JobChanged" in client.output, client.output
+
     def upgrade_halfway(self, delivered_before: int = 0) -> None:
         """Let the release commit a part of the job, finish it with the working tree, and check each row."""
         (self.folder / "slow").touch()
@@ -120,3 +124,20 @@ def test_wide_table_job_continues_with_the_same_chunks(job: Job, source: dict) -
     job.finish("old", name="uninterrupted", out="expected")
     job.upgrade_halfway()
     assert job.select("id, chunk") == job.select("id, chunk", "expected")
+
+
+def test_job_of_the_release_is_continued_and_the_release_then_refuses_both(job: Job, release, direct: bool) -> None:
+    """The new job has sent nothing at first, and the release would ordinarily create such a job again."""
+    if release != RELEASES[7]:
+        pytest.skip("later releases know the option")
+    job.options.update(source={"incremental": True})
+    successor = {"name": "next", "direct": not direct}
+    continuing = {"incremental": True, "continues": "job"}
+    job.add_file(range(10))
+    job.finish("old")
+    job.finish("new", **successor, source=continuing)
+    job.add_file(range(10, 20))
+    job.check_refused("old", **successor)
+    job.check_refused("old")
+    job.finish("new", **successor, source=continuing)
+    assert job.select("id") == [(id,) for id in range(20)]
