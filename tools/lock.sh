@@ -4,5 +4,5 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 PATH=$PWD/.venv/bin:$PATH
-uv pip compile pyproject.toml --extra dev --universal --python-version 3.11 --quiet --no-annotate \
+uv pip compile pyproject.toml --extra dev --universal --python-version 3.11 --quiet --no-annotate --fork-strategy fewest \
   --custom-compile-command "bash tools/lock.sh" --output-file requirements.lock "$@"
