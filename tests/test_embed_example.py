@@ -44,6 +44,7 @@ def test_vectors_equal_those_of_a_plain_loop_after_a_kill(tmp_path: Path) -> Non
         assert 0 < len(pq.read_table(vectors)) < len(TEXTS)
 
         made.start("run", str(SERVER), "--allow-files", str(tmp_path))
+        client.call("meaning.vector", "warm up", timeout=SLOW_S)  # a job waits only a minute for its types
         ledger = embed_files(client, texts, vectors).ledger
         assert search(client, vectors, "a lamp that guides ships at night", count=1) == [TEXTS[3000]]
 
