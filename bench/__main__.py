@@ -22,6 +22,7 @@ NAMES = (
     *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),
     *("table_wide", "table_vectors", "table_ordinary", "table_memory", "float_lists"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
+    *("many_clients", "worker_costs", "large_cluster"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),

@@ -15,11 +15,13 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NoReturn
+from unittest.mock import patch
 
 from bench.cluster_workloads import WORKLOADS, Square, Work, naps_of
 from bench.cpu_profile import CpuProfile, used_cpu_s
 from bench.figures import Figure
 from bench.processes import ask
+from palm.sim.journal import SimJournal
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.testing import Simulation
@@ -29,6 +31,7 @@ MEAN_NAP_S = 1.0
 KILL_AT_NAP = 2
 """The kill comes when the workers have begun this many naps on average."""
 
+JOURNAL_ROUND_TRIP_NS = 1_000_000
 MAX_CPU_S = 300.0
 MAX_MIB = 7000
 
@@ -52,7 +55,9 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
 
 def simulate(workload: str, workers: int, max_cpu_s: float = MAX_CPU_S) -> None:
     """Print the report of one workload as JSON, and exit. Raises AssertionError if the results are wrong."""
-    with Simulation(seed=7) as sim:
+    # The simulated journal has one lock, so commits that take time would limit it to 900 transactions a second.
+    with patch.object(SimJournal, "_spend_time", lambda *_: None), Simulation(seed=7) as sim:
+        sim.cluster.world.journal.round_trip_ns = JOURNAL_ROUND_TRIP_NS
         RealIO.active = None  # it would compare up to 200 files whenever a worker blocks, to detect writes from C
         sim.serve(Work, instances=workers, service_s=0, allow_files=[sim.folder])
         sim.run(1)

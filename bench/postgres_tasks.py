@@ -148,7 +148,7 @@ def _drain(system: str, url: str, etcd: str, total: int, report: Path) -> float:
     return float(report.read_text())
 
 
-def start_postgres(fleet: Fleet, folder: Path) -> str:
+def start_postgres(fleet: Fleet, folder: Path, *settings: str) -> str:
     """Start a server with its data in `folder`, and return its URL without a database name."""
     debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
     if (initdb := shutil.which("initdb", path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))) is None:
@@ -160,7 +160,8 @@ def start_postgres(fleet: Fleet, folder: Path) -> str:
     data, port, programs = str(folder / "data"), str(free_port()), Path(initdb).parent
     options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-sync"]
     subprocess.run([*as_owner, initdb, *options, data], cwd=folder, check=True, capture_output=True)
-    server = fleet.program(*as_owner, str(programs / "postgres"), "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "")
+    address = ["-h", "127.0.0.1", "-p", port, "-k", ""]
+    server = fleet.program(*as_owner, str(programs / "postgres"), "-D", data, *address, *settings)
     while subprocess.run([programs / "pg_isready", "--quiet", "-h", "127.0.0.1", "-p", port]).returncode:
         if server.poll() is not None:
             raise RuntimeError(f"{server.args!r} ended before it was ready; run it by hand to see why")
