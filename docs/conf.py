@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -25,7 +26,7 @@ myst_heading_anchors = 4
 html_theme = "furo"
 html_title = "PALM"
 pygments_style = "default"
-html_static_path = ["site.css"]
+html_static_path = ["site.css", "search.js"]
 html_css_files = ["site.css"]
 
 ROOT = Path(__file__).parents[1]
@@ -34,7 +35,10 @@ _linked_folders: set[Path] = set()
 
 
 def _add_contents(app: Any, name: str, source: list[str]) -> None:
-    """Build the sidebar from the README's table of pages, with one group per row."""
+    """Build the sidebar from the README's table of pages, with one group per row, and from the reference's index."""
+    if name == "docs/api":
+        pages = list(dict.fromkeys(re.findall(r"\]\((reference/[\w-]+)\.md", source[0])))
+        source[0] += "\n```{toctree}\n:hidden:\n\n" + "\n".join(pages) + "\n```\n"
     if name != root_doc:
         return
     for caption, links in re.findall(r"^\| (\w+) \| (\[.*)", source[0], re.MULTILINE):
@@ -69,6 +73,29 @@ def _folder_pages(app: Any) -> Iterator[tuple[str, dict[str, str], str]]:
         yield f"{title}/files", {"title": title, "body": "\n".join(body)}, "page.html"
 
 
+def _add_section_search(app: Any, name: str, *_: Any) -> None:
+    """Give the search page the text of every section, and the script that ranks them."""
+    if name == "search":
+        sections = [section for page in sorted(app.env.found_docs) for section in _sections_of(app, page)]
+        # Unescaped, an example's </script> would end the element.
+        app.add_js_file(None, body="const SECTIONS = " + json.dumps(sections).replace("<", r"\u003c"))
+        app.add_js_file("search.js", loading_method="defer")
+
+
+def _sections_of(app: Any, page: str) -> Iterator[dict[str, str]]:
+    """Yield each section that has text of its own, without its subsections."""
+    for section in app.env.get_doctree(page).findall(lambda node: node.tagname == "section"):
+        heading, *paragraphs = (child.astext() for child in section.children if child.tagname != "section")
+        if paragraphs:
+            yield {
+                "page": page,
+                "pageTitle": app.env.titles[page].astext(),
+                "heading": heading,
+                "anchor": section["ids"][0],
+                "text": " ".join(paragraphs),
+            }
+
+
 def _write_front_page(app: Any, error: Exception | None) -> None:
     """Serve the README's page as the site's index too."""
     if error is None and app.builder.name == "html":
@@ -79,4 +106,5 @@ def setup(app: Any) -> None:
     app.connect("source-read", _add_contents)
     app.connect("source-read", _link_folders)
     app.connect("html-collect-pages", _folder_pages)
+    app.connect("html-page-context", _add_section_search)
     app.connect("build-finished", _write_front_page)
