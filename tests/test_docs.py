@@ -30,7 +30,7 @@ from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
 from tests.support import forked
 from tests.support.cluster import cluster
-from tools import api
+from tools import api, command_reference
 
 ROOT = Path(__file__).parents[1]
 PAGES = [
@@ -216,6 +216,38 @@ def test_example_of_the_page_on_simulated_services_passes() -> None:
     space: dict[str, Any] = {"__name__": "docs_services"}
     exec(text, space)
     space["test_a_cached_price_is_served_while_the_catalog_is_down"]()
+
+
+# -- the reference ----------------------------------------------------------------------------------------------------
+
+
+def test_the_index_leads_to_every_page_of_the_reference() -> None:
+    """The website builds its sidebar from these links."""
+    linked = set(_LINK.findall(prose(ROOT / "docs" / "api.md")))
+    assert {f"reference/{page.name}" for page in api.REFERENCE.glob("*.md")} <= linked
+
+
+@pytest.mark.parametrize("page", sorted(api.REFERENCE.glob("*.md")), ids=name_of)
+def test_each_heading_of_the_reference_has_its_own_anchor(page: Path) -> None:
+    assert len(anchors(page)) == len(_HEADING.findall(prose(page)))
+
+
+def test_reference_lists_every_option_under_its_command(parser: argparse.ArgumentParser) -> None:
+    def options_of(command: argparse.ArgumentParser) -> set[str]:
+        own = re.findall(r"--[\w-]+", command.format_usage())
+        return set(own).union(*map(options_of, subcommands_of(command).values()))
+
+    cluster_options, *entries = command_reference.text().split("\n### palm ")
+    for (name, command), entry in zip(subcommands_of(parser).items(), entries, strict=True):
+        text = entry + cluster_options if "#cluster-options" in entry else entry
+        first_cells = " ".join(re.findall(r"(?m)^\| `(.*?)`", text))
+        assert options_of(command) <= set(re.findall(r"--[\w-]+", first_cells)), name
+
+
+def test_reference_shows_the_types_of_methods_and_properties() -> None:
+    page = api.pages()[api.REFERENCE / "message.md"]
+    assert "set_progress(value: Any) -> None" in page
+    assert "deadline_s: float | None" in page
 
 
 def test_generated_pages_are_up_to_date() -> None:

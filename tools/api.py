@@ -205,6 +205,7 @@ def _index(headings: dict[str, dict[str, str]]) -> str:
     for page, topic in TOPICS.items():
         links = [f"[{name}](reference/{page}.md#{anchor(heading)})" for name, heading in headings[page].items()]
         lines.append(f"| [{topic.title}](reference/{page}.md) | {', '.join(links)} |")
+    lines += ["", "[Types in signatures](reference/types.md) explains aliases such as `AnyRoute` and `Duration`."]
     lines += ["", "## Command line", "", "[Commands](reference/commands.md) lists every command and option of `palm`."]
     lines += ["", "## Rules and limits", "", "| Topic | Pages |", "| --- | --- |"]
     for title, names in RULES.items():
@@ -215,7 +216,8 @@ def _index(headings: dict[str, dict[str, str]]) -> str:
 
 def _page(topic: Topic, headings: dict[str, str], values: dict[str, Any]) -> str:
     origin = f"These names are in `{topic.module}`. " if topic.module else ""
-    parts = [f"# {topic.title}\n", f"{origin}For an introduction, see the [guide](../{topic.guide}.md).\n"]
+    links = f"See also the [guide](../{topic.guide}.md), and the [types in signatures](types.md)."
+    parts = [f"# {topic.title}\n", f"{origin}{links}\n"]
     for name, heading in headings.items():
         parts.append(f"## {heading}\n")
         parts += _entry(name, values[name])

@@ -72,6 +72,8 @@ def _command(name: str, parser: argparse.ArgumentParser, cluster: Rows) -> Itera
     yield f"### palm {name}\n"
     yield f"```text\n{usage}{' SUBCOMMAND' if subcommands else ''} [options]\n```\n"
     yield _sentence(SUBCOMMANDS[name])
+    if shared:
+        yield "These arguments apply to all of its subcommands:\n"
     yield from _arguments(_rows(parser) | shared, cluster)
     if name in RULES:
         yield "See also: " + "; ".join(f"docs/reference/{page}" for page in RULES[name].split()) + ".\n"
@@ -92,7 +94,7 @@ def _arguments(rows: Rows, cluster: Rows) -> Iterator[str]:
     if own:
         yield _table(own)
     if connects:
-        yield "It takes the [cluster options](#cluster-options).\n"
+        yield "The command takes the [cluster options](#cluster-options).\n"
 
 
 def _groups(parser: argparse.ArgumentParser) -> list[argparse._SubParsersAction[argparse.ArgumentParser]]:
