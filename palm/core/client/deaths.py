@@ -40,6 +40,9 @@ class Deaths:
     def __bool__(self) -> bool:
         return bool(self.by_message)
 
+    def involves_any(self, sequences: Sequence[int]) -> bool:
+        return not self.by_message.keys().isdisjoint(sequences)
+
     def count(self, sequence: int, server: str) -> int:
         """Return how many instances of the server died while holding the message."""
         return len(self.by_message.get(sequence, {}).get(server, ()))

@@ -48,7 +48,7 @@ class Drains:
 
     def last_drain_at(self, job: JobState, now: int) -> int:
         """Return when an instance on the job's route was last draining, or -1 if none has been."""
-        if any(link.draining for name, _ in job.route for link in self._links.for_server(name).values()):
+        if any(link for name, _ in job.route for link in self._links.for_server(name).values() if link.draining):
             return now
         return max(self._exited_at.get(name, -1) for name, _ in job.route)
 

@@ -40,7 +40,7 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER_NS
-from palm.core.peers.link import IN_TRANSIT_BYTES, Link
+from palm.core.peers.link import IN_TRANSIT_BYTES, Link, with_room_in_transit
 from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
 from palm.core.scheduling.balancer import is_crowded
@@ -57,8 +57,8 @@ class _Plan(NamedTuple):
     windows: list[SendWindow]
     subset: Subset | None
     is_steady: bool
-    """Whether `SendWindow.is_steady` is true for every window in `windows`, meaning that all of the instances are
-    healthy and responsive.
+    """Whether `SendWindow.is_steady` is known to be true for every window in `windows`, meaning that all of the
+    instances are healthy and responsive.
     """
 
 
@@ -123,7 +123,8 @@ class ClientFastPath:
         if subset is not None and not subset.is_steady():
             return None
         self._record_success()  # first, because a success can make a window steady
-        is_steady = all(window.is_steady(now) for window in windows)
+        is_worth_checking = job.endless or subset is None  # a job may use hundreds of instances
+        is_steady = is_worth_checking and all(window.is_steady(now) for window in windows)
         plan = self.plans[number] = _Plan(job, links, windows, subset, is_steady)
         return plan
 
@@ -202,7 +203,7 @@ class ClientFastPath:
         job, payload, sequence = plan.job, event.payloads[0], plan.job.sent
         is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES
         # Check all links, because `_start` may choose any of them.
-        if is_large and not all(link.has_room_in_transit(len(payload)) for link in plan.links):
+        if is_large and with_room_in_transit(len(payload), plan.links) != plan.links:
             return None
         deadline = job.deadline if event.deadline is None else event.deadline
         metadata = None if event.metadata is None else event.metadata[0]
@@ -322,6 +323,8 @@ class ClientFastPath:
         link.last_received_at = job.progress_at = now
         if job.metadata:
             job.metadata.pop(batch.sequences[0], None)
+        if job.former_holders:
+            job.former_holders.pop(batch.sequences[0], None)
         if job.queue.refusals:
             job.queue.reset_backoff()
         self._policy.review_soon(now)

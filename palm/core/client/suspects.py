@@ -4,7 +4,7 @@ have crashed an instance at the first stage of the route.
 
 from __future__ import annotations
 
-from typing import Callable, Collection, NamedTuple
+from typing import Collection, Iterable, NamedTuple
 
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, MAX_CLEARING_NS, suspect_room
 from palm.core.message import Peer
@@ -37,6 +37,8 @@ class SuspectPlacement:
         """For each instance, the suspected poison messages that were sent to the instance. Each message is stored with
         the number of crashes that the message was involved in.
         """
+        self._sent_to: dict[tuple[int, int], set[Peer]] = {}
+        """For each message in `_running`, the instances under which it is listed."""
         self.reservations: dict[tuple[int, int], _Reservation] = {}
 
     def __bool__(self) -> bool:
@@ -52,10 +54,12 @@ class SuspectPlacement:
         sink, the client sends the suspected message without waiting for the chosen instance to finish its other
         messages. Waiting could deadlock, because the sink may hold those messages until the suspected message arrives.
         """
-        free = [link for link in links if suspect_room(deaths, self._held_by(link))]
-        if not free:
+        if free := [link for link in links if link.instance.peer not in self._running]:
+            link = next((link for link in free if not link.is_blocked), free[0])
+        elif free := [link for link in links if suspect_room(deaths, self._held_by(link))]:
+            link = min(free, key=lambda link: (len(self._held_by(link)), link.is_blocked))
+        else:
             return None
-        link = min(free, key=lambda link: (len(self._held_by(link)), link.is_blocked))
         # A leader with workers runs no user code, and isolates suspected poison messages on its workers itself.
         if deaths >= ISOLATE_AT_DEATHS and not in_order and link.instance.role != "leader":
             reserved = self.reservations.get(suspect)
@@ -67,6 +71,7 @@ class SuspectPlacement:
                 return None
             self.reservations[suspect] = _Reservation(link, now + CRASH_WINDOW_NS)
         self._running.setdefault(link.instance.peer, {})[suspect] = deaths
+        self._sent_to.setdefault(suspect, set()).add(link.instance.peer)
         return link
 
     def _held_by(self, link: Link) -> Collection[int]:
@@ -77,17 +82,23 @@ class SuspectPlacement:
         reserved = [key.link for key in self.reservations.values() if now < key.until]
         return [link for link in links if link not in reserved]
 
-    def release(self, number: int, should_release: Callable[[int], bool]) -> None:
-        """Free the instances that are used by or reserved for some of a job's suspected poison messages. `number`
-        identifies the job, and `should_release(sequence)` selects the messages.
-        """
-        for suspect in [key for key in self.reservations if key[0] == number and should_release(key[1])]:
-            del self.reservations[suspect]
-        for suspects in self._running.values():
-            for suspect in [key for key in suspects if key[0] == number and should_release(key[1])]:
-                del suspects[suspect]
-        self._running = {peer: suspects for peer, suspects in self._running.items() if suspects}
+    def sequences_of(self, number: int) -> list[int]:
+        """Return the messages of the job with this number for which an instance is used or reserved."""
+        return [sequence for job, sequence in (*self._sent_to, *self.reservations) if job == number]
+
+    def release(self, number: int, sequences: Iterable[int]) -> None:
+        """Free the instances that are used by or reserved for these messages of the job with this number."""
+        for sequence in sequences:
+            suspect = number, sequence
+            self.reservations.pop(suspect, None)
+            for peer in self._sent_to.pop(suspect, ()):
+                del self._running[peer][suspect]
+                if not self._running[peer]:
+                    del self._running[peer]
 
     def forget(self, peer: Peer) -> None:
         """Forget which suspected poison messages were sent to an instance that has left the registry."""
-        self._running.pop(peer, None)
+        for suspect in self._running.pop(peer, ()):
+            self._sent_to[suspect].remove(peer)
+            if not self._sent_to[suspect]:
+                del self._sent_to[suspect]

@@ -20,6 +20,7 @@ from palm.core.peers.link import Link, able_to_run
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 from palm.core.peers.subset import MIN_SUBSET, Subset
 from palm.core.route import Route, Stage
+from palm.core.scheduling.send_window import TARGET_NS
 
 CLOSE_IDLE_AFTER_NS = 10_000_000_000
 """A connection is closed when no message has used it for this long."""
@@ -237,8 +238,12 @@ class LinkPool:
         At-most-once messages are sent only after the handshake, because an instance discards any message that arrives
         before the handshake, and a discarded at-most-once message cannot be resent.
         """
+        keep_until = now + CLOSE_RETIRED_AFTER_NS
         for link in links:
-            self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
+            if not link.is_open:
+                self._open(link, keep_until, now)
+            elif link.keep_until < keep_until:
+                link.keep_until = keep_until
         return [link for link in links if link.has_responded]
 
     def connect_for_key(self, link: Link, now: int) -> None:
@@ -288,14 +293,28 @@ class LinkPool:
         """Handle a control message from a peer. If the message shows that the peer cannot accept more work, choose
         another instance in its place.
         """
+        link = self.links.get(peer)
+        load_before = 0 if link is None else _blocking_load(link)
         effects = self.links.on_control(peer, control)
-        if isinstance(control, Pong) and (link := self.links.get(peer)) is not None:
+        if isinstance(control, Pong) and link is not None:
             self.on_referrals(control.referrals, now)
-            if control.busy_in or control.unable or control.draining:
-                for subset in self._servers[link.instance.server].subsets.values():
-                    if link in subset.members:
-                        self._refill(subset, now)
+            # A busy instance is replaced only if it has none of this sender's messages.
+            is_newly_blocked = not link.destination.in_flight and _blocking_load(link) > load_before
+            is_urgent = is_newly_blocked or control.unable or control.draining
+            for subset in self._servers[link.instance.server].subsets.values():
+                # One refill for each heartbeat replaces the members that the heartbeat has found unresponsive.
+                if (is_urgent or (control.busy_in and subset.awaits_reply)) and link in subset.members:
+                    subset.awaits_reply = False
+                    self._refill(subset, now)
         return effects
+
+    def is_routine(self, peer: Peer, pong: Pong) -> bool:
+        """Whether this heartbeat reply, once handled, will neither change a subset nor make room for a message."""
+        link = self.links.get(peer)
+        if link is None or not link.is_routine(pong):
+            return False
+        subsets = self._servers[link.instance.server].subsets.values()
+        return not (pong.busy_in and any(subset.awaits_reply and link in subset.members for subset in subsets))
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -328,6 +347,7 @@ class LinkPool:
                 if now >= server.used_until:
                     subset.clear()
                 elif subset.members:
+                    subset.awaits_reply = True
                     subset.resize(0, now)
                     self._refill(subset, now)
                     members.update(subset.members)
@@ -375,6 +395,11 @@ class LinkPool:
         if not link.has_responded and now < link.late_at:
             due = link.skip_at if link.is_awaited and now < link.skip_at else link.late_at
             self._check_at = min(due, self._check_at or due)
+
+
+def _blocking_load(link: Link) -> int:
+    """Return how many messages of other senders the instance holds, or 0 if it has finished one recently."""
+    return link.destination.others_in_flight if link.destination.busy_ns >= TARGET_NS else 0
 
 
 def _may_have_state(link: Link, now: int) -> bool:

@@ -9,10 +9,11 @@ load.
 from __future__ import annotations
 
 from bisect import bisect_left
+from operator import attrgetter
 from typing import Iterator, Mapping, Sequence
 
 from palm.core.message import Peer
-from palm.core.peers.link import Link
+from palm.core.peers.link import Link, serving
 
 MIN_SUBSET = 3
 """The minimum number of instances to which a sender connects: one for the current message and two spares. If a server
@@ -31,6 +32,8 @@ REPLACEMENT_INTERVAL_NS, REPLACEMENT_BURST = 200_000_000, 64
 """The rate limit (interval and burst size) on opening connections in order to replace an instance in a subset.
 Replacements are limited because opening a connection costs as much as several calls.
 """
+
+_has_responded = attrgetter("has_responded")
 
 
 class Subset:
@@ -51,6 +54,8 @@ class Subset:
         """Whether the last search for new members found too few usable instances. No further search is made until the
         caller resets this flag.
         """
+        self.awaits_reply = False
+        """Whether the next heartbeat reply of a busy member should cause a `refill`. The caller sets and resets it."""
         self._function = function
         self._sorted_peers = sorted_peers
         self._links = links
@@ -77,12 +82,12 @@ class Subset:
         While the subset is in this steady state, the caller can skip `refill()` for as long as messages succeed and
         `keeps_members()` returns True.
         """
-        function = self._function
-        return len(self.members) == min(self._size, len(self._sorted_peers)) and all(
-            self._can_serve(link)
-            and link.has_responded
-            and not (link.is_failing(function) or link.is_blocked_by_others(function))
-            for link in self.members
+        members = self.members
+        return (
+            len(members) == min(self._size, len(self._sorted_peers))
+            and all(map(_has_responded, members))
+            and serving(self._function, members) == members
+            and not (self._failing(members) or self._blocked(members))
         )
 
     def keeps_members(self, now: int) -> bool:
@@ -115,27 +120,29 @@ class Subset:
         An instance that holds messages is never removed, because the sender may still want to take those messages back
         and send them elsewhere.
         """
-        serving: list[Link] = []
-        unusable: list[Link] = []
-        for link in self.members:
-            (serving if self._can_serve(link) and not link.is_late(now) else unusable).append(link)
-        failing = sum(link.is_failing(self._function) for link in serving)
+        is_every_member_needed = self._size > len(self.members) > 0 and not self._can_grow()
+        if is_every_member_needed and self.sends < (2 if self.members[0].destination.in_flight else 1) * SENDS_PER_STEP:
+            return [], []
+        usable = [link for link in serving(self._function, self.members) if link.has_responded or now < link.late_at]
+        unusable = _without(self.members, usable) if len(usable) < len(self.members) else []
+        failing = len(self._failing(usable))
         # Add a spare for each failing instance, but at most double the subset, because bad input fails on every
         # instance.
-        missing = self._size + min(failing, self._size) - len(serving)
-        if not serving:
+        missing = self._size + min(failing, self._size) - len(usable)
+        if not usable:
             missing = max(missing, len(self.members))  # many instances may have died together
         added = self._add_members(missing, now) if missing > 0 else []
-        idle = [link for link in serving if not link.destination.in_flight]
+        idle = [link for link in usable if not link.destination.in_flight]
         removed = idle[: max(0, -missing)]
-        for link in self._due_for_replacement(serving, idle[len(removed) :]):
-            if now >= self._replaceable_at and (successor := self._add_members(1, now, is_replacement=True)):
-                added += successor
-                removed.append(link)
-        if missing <= 0 and all(link.has_responded for link in serving):
+        for link in self._due_for_replacement(usable, idle[len(removed) :]):
+            if now < self._replaceable_at or not (successor := self._add_members(1, now, is_replacement=True)):
+                break
+            added += successor
+            removed.append(link)
+        if missing <= 0 and all(map(_has_responded, usable)):
             removed += [link for link in unusable if not link.destination.in_flight]
-        if removed_set := set(removed):
-            self.members = [link for link in self.members if link not in removed_set]
+        if removed:
+            self.members = _without(self.members, removed)
         return added, removed
 
     def adopt(self, links: list[Link]) -> None:
@@ -154,17 +161,17 @@ class Subset:
             self._cursor = _after(self.members[0].instance.peer)
         self.members, self.sends, self._size = [], 0, MIN_SUBSET
 
-    def _due_for_replacement(self, serving: list[Link], idle: list[Link]) -> list[Link]:
+    def _due_for_replacement(self, usable: list[Link], idle: list[Link]) -> list[Link]:
         """Return the idle members of the subset that should be replaced. If the subset is partly in use, the result is
         the idle members that are blocked by other senders' long-running messages. If none are blocked or the whole
         subset is idle, the result is at most one member, chosen when the subset is due for its routine rotation.
         """
-        blocked = [link for link in idle if link.is_blocked_by_others(self._function)]
-        if blocked and len(idle) < len(serving):
+        blocked = self._blocked(idle)
+        if blocked and len(idle) < len(usable):
             return blocked
         # Wait a little for the oldest member to become idle. Otherwise, it might be skipped at every rotation.
-        is_due = self.sends >= (SENDS_PER_STEP if idle[:1] == serving[:1] else 2 * SENDS_PER_STEP)
-        if is_due and all(link.has_responded for link in serving):
+        is_due = self.sends >= (SENDS_PER_STEP if idle[:1] == usable[:1] else 2 * SENDS_PER_STEP)
+        if is_due and all(map(_has_responded, usable)):
             self.sends = 0
             return blocked[:1] or idle[:1]
         return []
@@ -172,7 +179,7 @@ class Subset:
     def _add_members(self, count: int, now: int, *, is_replacement: bool = False) -> list[Link]:
         """Add up to `count` more usable instances to the subset, continuing in ID order, and return them."""
         added: list[Link] = []
-        if self.is_exhausted or len(self.members) >= len(self._sorted_peers):
+        if not self._can_grow():
             return added
         for link in self._candidates():
             if is_replacement and link.is_blocked_by_others(self._function):
@@ -191,13 +198,26 @@ class Subset:
     def _candidates(self) -> Iterator[Link]:
         sorted_peers, members = self._sorted_peers, set(self.members)
         first = bisect_left(sorted_peers, self._cursor)
-        links = (
-            self._links[sorted_peers[index % len(sorted_peers)]] for index in range(first, first + len(sorted_peers))
-        )
-        return (link for link in links if link not in members and self._can_serve(link))
+        for index in range(first, first + len(sorted_peers)):
+            link = self._links[sorted_peers[index % len(sorted_peers)]]
+            if link not in members:
+                yield from serving(self._function, [link])
 
-    def _can_serve(self, link: Link) -> bool:
-        return link.usable and link.instance.has_function(self._function) and not link.cannot_run(self._function)
+    def _can_grow(self) -> bool:
+        return not self.is_exhausted and len(self.members) < len(self._sorted_peers)
+
+    def _failing(self, links: list[Link]) -> list[Link]:
+        name = self._function
+        return [link for link in links if link.destination.health_by_function[name].failures and link.is_failing(name)]
+
+    def _blocked(self, links: list[Link]) -> list[Link]:
+        name = self._function
+        return [link for link in links if link.destination.others_in_flight and link.is_blocked_by_others(name)]
+
+
+def _without(links: list[Link], unwanted: list[Link]) -> list[Link]:
+    excluded = set(unwanted)
+    return [link for link in links if link not in excluded]
 
 
 def _after(peer: Peer) -> str:
