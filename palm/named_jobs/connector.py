@@ -141,13 +141,13 @@ class SourceJournal(NamedTuple):
 
     Attributes:
         job: The job's key in the journal's tables.
-        read: Calls a function in a read-only transaction.
+        read: Calls a function in a read-only transaction, and returns its result.
         commit_with_batch: Takes a write, to be committed together with the batch that the running `read` returns.
         source_index: The source's index in its `Merge`.
     """
 
     job: int
-    read: Callable[[Callable[[Transaction], None]], None]
+    read: Callable[[Callable[[Transaction], Any]], Any]
     commit_with_batch: Callable[[Callable[[Transaction], None]], None]
     source_index: int = 0
 

@@ -17,7 +17,7 @@ from palm.errors import BadRequest, UnreadableRecord
 from palm.messaging.jobs.message_outcomes import Outcome
 from palm.named_jobs.connector import Connector, FileConnector, Sink
 from palm.named_jobs.records import pack
-from palm.named_jobs.stored_records import IncrementalRuns, RecordKind, RunTotals
+from palm.named_jobs.stored_records import IncrementalRuns, InputFile, RecordKind, RunTotals
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
@@ -84,11 +84,12 @@ def stage_refusal(stage: Stage, class_name: str) -> BadRequest:
     )
 
 
-def count_added(tx: Transaction, job: int, *, files: int = 0, rows: int = 0) -> None:
+def count_added(tx: Transaction, job: int, *, files: int = 0, rows: int = 0, oldest: InputFile | None = None) -> None:
     """Add to the job's counts. This is not idempotent, so it must be part of one of the job's commits."""
     runs = _load(tx, job)
     runs.files += files
     runs.rows += rows
+    runs.oldest_input = _oldest_of(runs.oldest_input, oldest)
     _save(tx, job, runs)
 
 
@@ -100,6 +101,9 @@ def record_finish(tx: Transaction, job: int, owner: str) -> None:
         sent = max(0, sent)  # see `continuation.pin`
         runs.before_last, runs.last = runs.last, RunTotals(runs.files, runs.rows, sent, retries)
         runs.finisher = owner
+        can_retry = tx.execute("SELECT 1 FROM palm_failures WHERE job = ? AND state = 'failed' LIMIT 1", [job])
+        runs.oldest_retriable = _oldest_of(runs.oldest_retriable, runs.oldest_input) if can_retry else None
+        runs.oldest_input = None
         _save(tx, job, runs)
 
 
@@ -107,6 +111,19 @@ def load_last_run(tx: Transaction, job: int) -> LastRun:
     runs = _load(tx, job)
     start, end = runs.before_last, runs.last
     return LastRun(end.files - start.files, end.rows - start.rows, start.sent, end.retries > start.retries)
+
+
+def load_oldest_input(tx: Transaction, job: int) -> InputFile | None:
+    """Return the oldest file whose rows the job may have sent since its last finish."""
+    runs = _load(tx, job)
+    if runs.oldest_retriable is None:
+        return runs.oldest_input
+    has_retried = tx.execute("SELECT 1 FROM palm_jobs WHERE id = ? AND retries > ?", [job, runs.last.retries])
+    return _oldest_of(runs.oldest_input, runs.oldest_retriable) if has_retried else runs.oldest_input
+
+
+def _oldest_of(*files: InputFile | None) -> InputFile | None:
+    return min(filter(None, files), default=None)
 
 
 def _load(tx: Transaction, job: int) -> IncrementalRuns:

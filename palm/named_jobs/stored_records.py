@@ -107,6 +107,13 @@ class RunTotals(msgspec.Struct):
     retries: int = 0
 
 
+class InputFile(NamedTuple):
+    """A file that an incremental job has read. Older files sort first."""
+
+    written_at: float
+    name: str
+
+
 class IncrementalRuns(msgspec.Struct):
     """The counts so far, and the totals at the last two finishes. `finisher` is the claim that has finished last."""
 
@@ -115,6 +122,10 @@ class IncrementalRuns(msgspec.Struct):
     last: RunTotals = msgspec.field(default_factory=RunTotals)
     before_last: RunTotals = msgspec.field(default_factory=RunTotals)
     finisher: str = ""
+    oldest_input: InputFile | None = None
+    """The oldest file that has been read since the last finish."""
+    oldest_retriable: InputFile | None = None
+    """The same for all earlier runs since the job last had no failure that a retry could send again."""
 
 
 class FinishedFile(msgspec.Struct, array_like=True, gc=False):

@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 
@@ -282,11 +283,13 @@ def object_store() -> Iterator[Store]:
             if "Delimiter" in request:
                 folders = {key[: key.index("/", len(prefix)) + 1] for key in keys if "/" in key[len(prefix) :]}
                 keys = {key for key in keys if "/" not in key[len(prefix) :]}
-            names = sorted(name for name in keys | folders if name > request.get("ContinuationToken", ""))
+            after = request.get("ContinuationToken") or request.get("StartAfter", "")
+            names = sorted(name for name in keys | folders if name > after)
             page = names[: store.page_keys]
             classes = {key: store.archived.get(f"shop/{key}", "STANDARD") for key in page if key in keys}
+            times = {key: datetime.fromtimestamp(store.times.get(f"shop/{key}", 0), UTC) for key in classes}
             return {
-                "Contents": [{"Key": key, "StorageClass": name} for key, name in classes.items()],
+                "Contents": [{"Key": key, "StorageClass": classes[key], "LastModified": times[key]} for key in classes],
                 "CommonPrefixes": [{"Prefix": name} for name in page if name in folders],
                 "IsTruncated": page != names,
                 "NextContinuationToken": page and page[-1],

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from palm.connectors.files.connector import FilesInternals
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import root_of
+from palm.connectors.files.source.replaced_inputs import warn_of_replaced_inputs
 from palm.core.reduction.tables import PARTITIONS
 from palm.core.text.printable import encodable
 from palm.direct.client import sizing
@@ -94,6 +95,7 @@ class Plan:
         if source.is_incremental:
             finished = FinishedFiles(context.id, root=root_of(location))
             context.read(finished.load)
+            warn_of_replaced_inputs(location, listing, finished, context.read, context.traits.types.warnings)
         self.inputs = InputFiles(location, _decode(stored, DirectRecord.FILES, list[FileRange]).get(b"", []), finished)
         # Once the tables of a map-reduce are being merged, no row can join them.
         change = self.inputs.begin_run(listing, self._pending_ranges(), accepts_new_files=not self.is_merging)

@@ -7,10 +7,11 @@ import os
 import posixpath
 import re
 from itertools import islice
-from typing import Iterable, Iterator, Sequence
+from typing import Collection, Iterable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.formats.readers import format_of
+from palm.connectors.files.job_files import ANY_FILE_ID, FILE_ID
 from palm.connectors.files.sink.partitioning import escape
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.connectors.files.storage.s3_requests import list_pages
@@ -20,20 +21,12 @@ MAX_NAME_BYTES = 255
 _MAX_LEVELS = 8
 """How deep to look into Hive's folders for a warning. Symbolic links could form a cycle."""
 _SAMPLE_NAMES = 1000
-"""How many names of each level to look at for that warning. S3 lists this many in one request."""
+"""How many names of each level to look at on S3, which lists this many in one request."""
 
 _UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
 """Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
 outside the output directory, a hidden file, or the same file name as another id.
 """
-_OUTPUT_ID = r"(?:[3-9][0-9]{11}|000[0-9]{9})[ab]*"
-"""Matches a commit's number. It counts 5 ms since 1970, or commits in 0.3.0, so it is never like 202612301200."""
-_ATTEMPT_ID = r"[0-9]{7,}-[0-9]{11,}-[0-9]{4,}-[0-9a-f]{8}"
-_DATED_NAME = r"(?:19|20)[0-9]{6}-000[0-9]{9}"
-"""Matches a date followed by a counter, as in BigQuery's exports."""
-_FILE_ID = rf"(?P<id>(?!{_DATED_NAME})[0-9a-f]{{8}}-(?:{_OUTPUT_ID}|{_ATTEMPT_ID}))"
-"""Matches what an ordinary or a direct job puts in the place of `{id}`."""
-_ANY_FILE_ID = re.compile(rf"(?<![0-9a-f]){_FILE_ID}(?![0-9a-z])")
 
 
 class FolderLayout:
@@ -45,10 +38,13 @@ class FolderLayout:
         self._columns = [escape(column) for column in partition_by]
         directory, slash, self._base = location.pattern.rpartition("/")
         self._directory = directory + slash
+        self.has_id_directories = bool(slash)
         self._partition = re.compile("".join(f"{re.escape(column)}=[^/]+/" for column in self._columns))
         shape = f"{re.escape(self._directory)}{self._partition.pattern}{re.escape(self._base)}"
         self._shape = _with_ids(shape)
         self._top_shape = _with_ids(re.escape(location.pattern.partition("/")[0]))
+        self._top_names: list[str] | None = None
+        """The names at the top of the folder, if `find_other_layout` has listed them."""
 
     def name_for(self, id: str, partition: str) -> str:
         """Return the name of a file. Raises ResultRejected if the id or the partition cannot be in it."""
@@ -60,6 +56,11 @@ class FolderLayout:
     def is_job_file(self, name: str) -> bool:
         """Whether the name has exactly the shape that a job with this path and these columns writes."""
         return self._shape.fullmatch(name) is not None
+
+    def token_of(self, name: str) -> str | None:
+        """Return the token of the job that has written a file, or None unless the name has this sink's shape."""
+        match = self._shape.fullmatch(name)
+        return match["token"] if match else None
 
     def partition_of(self, name: str) -> str:
         """Return the partition of a name from `name_for`."""
@@ -87,13 +88,13 @@ class FolderLayout:
         """Yield the files that have the shape of this sink's."""
         return filter(self.is_job_file, (file.name for file in self._location.matches(self.glob_for("*"))))
 
-    def find_other_job(self, token: str) -> str | None:
+    def find_other_job(self, own_tokens: Collection[str]) -> str | None:
         """Return another job's file in a folder without partitions. Every job asks, so this stops at the first one."""
         pattern = self._location.pattern
-        skipped_tokens = {token}
-        for name in _list_names(self._location, "", prefix=pattern.partition("{id}")[0]):
+        skipped_tokens = set(own_tokens)
+        for name in self.list_names("", prefix=pattern.partition("{id}")[0]):
             match = self._top_shape.fullmatch(name)
-            if match is None or (other_token := match["id"].partition("-")[0]) in skipped_tokens:
+            if match is None or (other_token := match["token"]) in skipped_tokens:
                 continue
             file = pattern.replace("{id}", match["id"])
             if file == name or self._location.exists(file):
@@ -105,32 +106,76 @@ class FolderLayout:
         """Return a file of a job that has partitioned the folder differently, if the first Hive folders show one."""
         directory = ""
         for _ in range(_MAX_LEVELS):
-            names = list(islice(_list_names(self._location, directory), _SAMPLE_NAMES))
-            if _columns_in(directory) != self._columns and (name := next(filter(_ANY_FILE_ID.search, names), None)):
+            names = self._sample_names(directory)
+            if not directory:
+                self._top_names = names
+            if _columns_in(directory) != self._columns and (name := next(filter(ANY_FILE_ID.search, names), None)):
                 return directory + name
-            folder = min((name for name in names if "=" in name and not name.startswith(".")), default=None)
+            folder = min((name for name in names if _is_hive_folder(name)), default=None)
             if folder is None:
                 return None
             directory += f"{folder}/"
         return None
 
+    def sample_other_parquet_files(self, token: str) -> Iterator[str]:
+        """Yield another job's Parquet file from the first partition, and then from the last, if they have any.
+
+        That is enough for the later of two jobs, if it asks before it writes. The first partition may be archived.
+        """
+        listings = {} if self._top_names is None else {"": self._top_names}
+
+        def search(directory: str, is_reversed: bool) -> Iterator[str | None]:
+            """Yield a file or None for each directory that is not empty and has no partitions."""
+            if directory not in listings:
+                listings[directory] = self._sample_names(directory)
+            names = sorted(listings[directory], reverse=is_reversed)
+            others = [directory + name for name in names if token not in name]
+            yield from filter(self._is_parquet_of_job, others)
+            folders = list(filter(self._is_searched_folder, others))
+            if names and not folders:
+                yield None
+            for folder in folders:
+                yield from search(f"{folder}/", is_reversed)
+
+        for is_reversed in (False, True):
+            if name := next(search("", is_reversed), None):
+                yield name
+
+    def _is_parquet_of_job(self, name: str) -> bool:
+        if self.is_job_file(name):
+            return True
+        return name.endswith(".parquet") and ANY_FILE_ID.search(posixpath.basename(name)) is not None
+
+    def _is_searched_folder(self, path: str) -> bool:
+        depth = path.count("/")
+        if depth < self._directory.count("/"):
+            return depth > 0 or self._top_shape.fullmatch(path) is not None
+        return depth < _MAX_LEVELS and _is_hive_folder(posixpath.basename(path)) and not format_of(path)
+
+    def list_names(self, directory: str, prefix: str = "") -> Iterable[str]:
+        """Return the names in a directory. Those that do not begin with `prefix` may be left out."""
+        location = self._location
+        if location.is_s3:
+            return _list_s3_lazily(location, directory + prefix)
+        if not location.is_local:
+            return location.names_in(directory.rstrip("/"))
+        try:
+            return os.listdir(location.root + directory)  # fsspec would ask for the details of each file
+        except (NotADirectoryError, FileNotFoundError):
+            return []
+
+    def _sample_names(self, directory: str) -> list[str]:
+        return list(islice(self.list_names(directory), _SAMPLE_NAMES if self._location.is_s3 else None))
+
 
 def _with_ids(shape: str) -> re.Pattern[str]:
     """Compile an expression in which each escaped `{id}` stands for the same id."""
     first, _, rest = shape.partition(re.escape("{id}"))
-    return re.compile(first + _FILE_ID + rest.replace(re.escape("{id}"), "(?P=id)"))
+    return re.compile(first + FILE_ID + rest.replace(re.escape("{id}"), "(?P=id)"))
 
 
-def _list_names(location: Location, directory: str, prefix: str = "") -> Iterable[str]:
-    """Return the names in a directory. Those that do not begin with `prefix` may be left out."""
-    if location.is_s3:
-        return _list_s3_lazily(location, directory + prefix)
-    if not location.is_local:
-        return location.names_in(directory.rstrip("/"))
-    try:
-        return os.listdir(location.root + directory)  # fsspec would ask for the details of each file
-    except NotADirectoryError:
-        return []
+def _is_hive_folder(name: str) -> bool:
+    return "=" in name and not name.startswith(".")
 
 
 def _list_s3_lazily(location: Location, prefix: str) -> Iterator[str]:

@@ -131,6 +131,12 @@ def escape(text: str) -> str:
     return _ESCAPED.sub(lambda match: f"%{ord(match[0]):02X}", text)
 
 
+def null_columns_in(partition: str) -> list[str]:
+    """Return the columns that have no value in a partition."""
+    cells = (folder.partition("=") for folder in partition.split("/"))
+    return [unquote(column) for column, _, value in cells if value == NULL_FOLDER]
+
+
 def hints_without(types: JobTypes, columns: Sequence[str]) -> JobTypes:
     """Return a job's types without the declared partition columns, which a Parquet schema would otherwise get."""
     if not columns:

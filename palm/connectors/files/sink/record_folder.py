@@ -12,8 +12,15 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
 from palm.connectors.files.read_options import Format
+from palm.connectors.files.sink.backfills import BackfillCheck
 from palm.connectors.files.sink.folder_layout import FolderLayout
-from palm.connectors.files.sink.partitioning import PartitionCount, Partitioner, hints_without
+from palm.connectors.files.sink.partitioning import (
+    NULL_FOLDER,
+    PartitionCount,
+    Partitioner,
+    hints_without,
+    null_columns_in,
+)
 from palm.connectors.files.sink.replacement import Replacement
 from palm.connectors.files.sink.sink_state import SinkState
 from palm.connectors.files.sink.source_end import surely_ends
@@ -23,10 +30,12 @@ from palm.connectors.files.storage.locations import Location, is_chained, split_
 from palm.connectors.files.storage.many_files import remove_directory, rename_all
 from palm.connectors.files.write_options import WriteOptions
 from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.incremental import is_incremental
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
     from palm.connectors.files.formats.parquet_writer import FolderSchema, WrittenFiles
+    from palm.connectors.files.sink.type_conflicts import TypeCheck
 
 _LOG = logging.getLogger("palm.client")
 _HAS_LOOKED = b"looked"
@@ -54,6 +63,10 @@ class RecordFolder:
         self._partitioner = Partitioner(options.partition_by, location, format) if options.partition_by else None
         self._replacement = Replacement(location, self._layout, scratch, job) if options.replace else None
         self._partition_count = PartitionCount(location.url)
+        self._is_incremental = is_incremental(job.source)
+        self._own_tokens = job.earlier_tokens | {job.token}
+        self._backfills = BackfillCheck(location, self._layout, job) if self._is_incremental else None
+        self._type_check: TypeCheck | None = None
         self._csv_columns: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
@@ -64,12 +77,16 @@ class RecordFolder:
             self._warn_of_other_jobs()
 
     def finish(self) -> None:
-        if self._replacement is not None:
-            if self._replacement.finish(self._match_schema):
-                self._warn_of_later_jobs()
-            return
-        self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
-        remove_directory(self._location, self._scratch)
+        if self._replacement is None:
+            self._warn_of_other_jobs()  # the source has ended, so it is not a stream, and the partitions are known
+            remove_directory(self._location, self._scratch)
+        elif published := self._replacement.finish(self._match_schema):
+            self._warn_of_later_jobs()
+            # The files have got the types of the old ones, but other jobs may have written since the first run.
+            if self._is_incremental and self._format == "parquet":
+                self._open_type_check().compare_file(max(published, key=os.path.basename))
+        if self._backfills is not None:
+            self._backfills.finish()
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -91,6 +108,9 @@ class RecordFolder:
         from palm.connectors.files.formats.parquet_writer import write_tables  # imports pyarrow
 
         groups = self._fit(output)
+        if groups and self._replacement is None:
+            tables = next(iter(groups.values()))
+            self._open_type_check().compare(tables[0].schema)
 
         def write_group(name: str, final: str, partition: str) -> None:
             tables = groups[partition]
@@ -120,6 +140,7 @@ class RecordFolder:
 
     def _write_files(self, id: str, partitions: Sequence[str], write: Callable[[str, str, str], None]) -> None:
         finals = {partition: self._final_name(id, partition) for partition in partitions}
+        self._note_partitions(partitions)
         names = finals
         if self._replacement is not None:
             names = {partition: self._staged_name(self._replacement, final) for partition, final in finals.items()}
@@ -130,7 +151,10 @@ class RecordFolder:
     def publish(self, attempts: Sequence[Attempt]) -> None:
         """Give committed files their places, unless that has been done."""
         finals = {f"{self._scratch}/{name}": self._final_name(id, partition) for name, id, partition in attempts}
+        self._note_partitions([attempt.partition for attempt in attempts])
         if self._replacement is None:
+            if self._format == "parquet" and self._open_type_check().other_file:
+                self._open_type_check().compare(self.schema().load())
             rename_all(self._location, finals)
         elif self._staged_suffix:
             staged = {name: self._staged_name(self._replacement, final) for name, final in finals.items()}
@@ -138,6 +162,24 @@ class RecordFolder:
             self._replacement.stage({staged[name]: final for name, final in finals.items()})
         else:
             self._replacement.stage(finals)
+
+    def _note_partitions(self, partitions: Sequence[str]) -> None:
+        if self._backfills is not None:
+            self._backfills.add(partitions)
+        for partition in partitions:
+            if self._format == "parquet" and NULL_FOLDER in partition:
+                self._warn_of_missing_values(partition)
+
+    def _warn_of_missing_values(self, partition: str) -> None:
+        folder = self._layout.folder_url
+        for column in null_columns_in(partition):
+            self._job.warnings.warn(
+                "missing partition value",
+                f"{folder} {column}",
+                f"rows without a value for {column!r} go to {partition.rstrip('/')} in {folder}, which stops "
+                "pandas.read_parquet: pass it partitioning=pyarrow.dataset.partitioning(flavor='hive'), or let the "
+                "function return a value for every row",
+            )
 
     def _final_name(self, id: str, partition: str) -> str:
         name = self._layout.name_for(f"{self._job.token}-{id}", partition)
@@ -165,6 +207,13 @@ class RecordFolder:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow
 
         return WrittenFiles(self._location, cache(self._own_files), self._scratch, types)
+
+    def _open_type_check(self) -> TypeCheck:
+        from palm.connectors.files.sink.type_conflicts import TypeCheck  # imports pyarrow
+
+        if self._type_check is None:
+            self._type_check = TypeCheck(self._location, self._layout, self._job)
+        return self._type_check
 
     def _own_files(self) -> list[str]:
         return [*self._published_files(), *(self._replacement.staged_files() if self._replacement else ())]
@@ -220,25 +269,31 @@ class RecordFolder:
         return None
 
     def _warn_of_other_jobs(self) -> None:
-        layout = self._layout
         if self._state.get(_HAS_LOOKED) is not None:
             return
+        # A job that continues another in the same folder expects to find corrections, like a later run of that job.
+        earlier = self._job.earlier_tokens
+        if not earlier or earlier.isdisjoint(self._state.find_other_jobs(_HAS_LOOKED)):
+            self._report_other_job()
+        self._state.save({_HAS_LOOKED: b"1"})
+
+    def _report_other_job(self) -> None:
+        layout = self._layout
         with suppress(Exception):  # every filesystem has its own exceptions, and credentials may allow only writing
             if name := self._find_replaceable():
                 _LOG.warning(
-                    "%s has files of another job, such as %r, and readers of the folder will get their rows too: "
-                    "a job with replace=True would delete them",
+                    "%s has files of another job, such as %r, and readers of the folder will get their rows too: %s",
                     layout.folder_url,
                     name,
+                    self._choose_remedy("a job with replace=True would delete them"),
                 )
-            elif (name := layout.find_other_layout()) and self._job.token not in name:
+            elif (name := layout.find_other_layout()) and not any(token in name for token in self._own_tokens):
                 _LOG.warning(
-                    "%s has files of another job, such as %r, and readers of the folder may get their rows too: "
-                    "replace=True would delete them only with that job's path and partition_by",
+                    "%s has files of another job, such as %r, and readers of the folder may get their rows too: %s",
                     layout.folder_url,
                     name,
+                    self._choose_remedy("replace=True would delete them only with that job's path and partition_by"),
                 )
-        self._state.save({_HAS_LOOKED: b"1"})
 
     def _warn_of_later_jobs(self) -> None:
         """Report the files that the job's first replacement has left. Later runs expect to find corrections."""
@@ -248,17 +303,24 @@ class RecordFolder:
             if name := self._find_replaceable():
                 _LOG.warning(
                     "%s keeps files that another job has written since this one first started, such as %r, and "
-                    "readers of the folder will get their rows too: a new job with replace=True would delete them",
+                    "readers of the folder will get their rows too: %s",
                     self._layout.folder_url,
                     name,
+                    self._choose_remedy("a new job with replace=True would delete them"),
                 )
         self._state.save({_HAS_LOOKED: b"1"})
+
+    def _choose_remedy(self, for_single_run: str) -> str:
+        if self._is_incremental:  # with replace=True, one late row would delete a whole partition
+            return "to take over from another job, start with continues=, and to rebuild, use a new job in a new folder"
+        return for_single_run
 
     def _find_replaceable(self) -> str | None:
         """Return a file of another job that has this sink's shape, in a partition that this job has written."""
         layout, token = self._layout, self._job.token
         if not self._columns:
-            return layout.find_other_job(token)
+            return layout.find_other_job(self._own_tokens)
         names = list(layout.list_job_files())
         written = {layout.partition_of(name) for name in names if token in name}
-        return next((name for name in names if token not in name and layout.partition_of(name) in written), None)
+        others = (name for name in names if layout.token_of(name) not in self._own_tokens)
+        return next((name for name in others if layout.partition_of(name) in written), None)

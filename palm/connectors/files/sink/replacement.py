@@ -13,6 +13,7 @@ import logging
 import posixpath
 from typing import Callable, Iterable, Mapping, Sequence
 
+from palm.connectors.files.job_files import describe_partitions
 from palm.connectors.files.sink.folder_layout import FolderLayout
 from palm.connectors.files.sink.replacement_state import ReplacementState, digest_of
 from palm.connectors.files.sink.sink_state import SinkState
@@ -20,9 +21,11 @@ from palm.connectors.files.storage.locations import Location
 from palm.connectors.files.storage.many_files import find_missing, remove_all, remove_empty_directories, rename_all
 from palm.errors import ConnectorError
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.incremental import is_incremental
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER
 
 log = logging.getLogger("palm.client")
+progress_log = logging.getLogger("palm.client.progress")
 
 
 class Replacement:
@@ -61,11 +64,11 @@ class Replacement:
         """Return the final name of each staged file, by its hidden name."""
         return self._state.load_staged()
 
-    def finish(self, match_schema: Callable[[list[str], list[str]], None]) -> bool:
+    def finish(self, match_schema: Callable[[list[str], list[str]], None]) -> list[str]:
         """Publish the staged files and delete the old ones that they replace, unless the job has failed as a whole.
 
         `match_schema` gets the staged files and the old ones that will stay, and may raise before anything changes.
-        Returns whether files were published.
+        Returns the names of the published files.
         """
         self._resume_plan()  # the journal may have been unavailable during the last call
         staged = self.staged_files()
@@ -73,12 +76,12 @@ class Replacement:
         reason = _reason_to_keep(self._job, has_results=bool(staged))
         if not staged and not replaced:
             self._remove_scratch()
-            return False
+            return []
         if reason:
             log.warning("%s keeps its old content, because %s", self._location.url, reason)
             if not staged:  # otherwise a retry may yet publish them
                 self._remove_scratch()
-            return False
+            return []
 
         match_schema(self._find_unpublished(staged), kept)
         if not staged:
@@ -86,7 +89,7 @@ class Replacement:
         self._state.save_plan(replaced)
         self._run_plan(replaced)
         self._remove_scratch()
-        return bool(staged)
+        return list(staged.values())
 
     # -- planning -----------------------------------------------------------------------------------------------------
 
@@ -132,12 +135,29 @@ class Replacement:
     def _run_plan(self, replaced: Sequence[str]) -> None:
         staged = self.staged_files()
         self._state.check_owner()  # after a takeover, `staged` could have the files of a later run
+        self._log_plan(staged.values(), replaced)
         not_renamed = rename_all(self._location, staged)
         self._check_published([staged[hidden] for hidden in not_renamed], replaced)
         remove_all(self._location, replaced)
         if "/" in self._location.pattern:  # each file had a directory of its own
             remove_empty_directories(self._location, map(posixpath.dirname, replaced))
         self._state.end_plan(staged.values(), replaced)
+
+    def _log_plan(self, published: Iterable[str], replaced: Sequence[str]) -> None:
+        job, folder = self._job, self._layout.folder_url
+        emptied = set(map(self._layout.partition_of, replaced))
+        written = set(map(self._layout.partition_of, published))
+        if emptied:
+            partitions = describe_partitions(folder, emptied, len(emptied))
+            progress_log.info("job %r: replacing %s (old files: %d)", job.name, partitions, len(replaced))
+        if added := written - emptied:
+            progress_log.info("job %r: nothing to replace for %s", job.name, describe_partitions(folder, added))
+        if emptied and is_incremental(job.source):
+            job.warnings.warn_always(
+                f"deleting other jobs' files from {describe_partitions(folder, emptied, len(emptied))}, although this "
+                "incremental job reads only new files: if rows are missing now, load all their input in a separate job "
+                f"that replaces them. To only add rows, start a job with continues={job.name!r} and without replace"
+            )
 
     def _check_published(self, finals: Sequence[str], replaced: Sequence[str]) -> None:
         """Raise ConnectorError if a file that an earlier run should have published has been lost."""
@@ -159,9 +179,10 @@ class Replacement:
         return [f"{self._scratch}/{name}" for name in self._location.names_in(self._scratch)]
 
     def _lost_error(self, names: Sequence[str]) -> ConnectorError:
+        remedy = "in a new folder" if is_incremental(self._job.source) else "with replace=True"
         return ConnectorError(
             f"new files of {self._location.url}, such as {names[0]!r}, were removed from the hidden "
-            f"directory {self._scratch}, so the old output stays: start a new job with replace=True"
+            f"directory {self._scratch}, so the old output stays: start a new job {remedy}"
         )
 
 

@@ -16,10 +16,9 @@ from typing import Iterable, Mapping, Sequence
 
 import msgspec
 
+from palm.connectors.files.job_files import OLD_FILES_KEY, PLAN_KEY
 from palm.connectors.files.sink.sink_state import SinkState
 
-_OLD_KEY = b"old"
-_PLAN_KEY = b"plan"
 _STAGED_PREFIX = b"staged:"
 
 
@@ -34,10 +33,10 @@ class ReplacementState:
 
     def load_old_files(self) -> list[str] | None:
         """Return the old files that have not been replaced, or None at the job's first start."""
-        return self._load_names(_OLD_KEY)
+        return self._load_names(OLD_FILES_KEY)
 
     def save_old_files(self, names: Iterable[str]) -> None:
-        self._state.save({_OLD_KEY: _pack(names)})
+        self._state.save({OLD_FILES_KEY: _pack(names)})
 
     def load_staged(self) -> dict[str, str]:
         """Return the final name of each staged file, by its hidden name."""
@@ -52,19 +51,19 @@ class ReplacementState:
 
     def load_plan(self) -> list[str] | None:
         """Return the old files to delete, or None unless a replacement is under way."""
-        return self._load_names(_PLAN_KEY)
+        return self._load_names(PLAN_KEY)
 
     def save_plan(self, replaced: Iterable[str]) -> None:
-        self._state.save({_PLAN_KEY: _pack(replaced)})
+        self._state.save({PLAN_KEY: _pack(replaced)})
 
     def end_plan(self, published: Iterable[str], replaced: Sequence[str]) -> None:
         """Forget the plan, and the files that it has published and deleted."""
-        changes: dict[bytes, bytes | None] = {_PLAN_KEY: None}
+        changes: dict[bytes, bytes | None] = {PLAN_KEY: None}
         for final in published:
             changes[_staged_key(final)] = None
         if replaced:
             old = set(self.load_old_files() or ())
-            changes[_OLD_KEY] = _pack(sorted(old.difference(replaced)))
+            changes[OLD_FILES_KEY] = _pack(sorted(old.difference(replaced)))
         self._state.save(changes)
 
     def _load_names(self, key: bytes) -> list[str] | None:

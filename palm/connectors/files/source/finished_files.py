@@ -16,7 +16,7 @@ from palm.connectors.files.storage.locations import FileInfo
 from palm.core.text.printable import encodable
 from palm.named_jobs.incremental import count_added
 from palm.named_jobs.records import pack, unpack
-from palm.named_jobs.stored_records import FinishedFile, RecordKind
+from palm.named_jobs.stored_records import FinishedFile, InputFile, RecordKind
 from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
@@ -145,7 +145,8 @@ class FinishedFiles:
         self.save(
             tx, {_key_of(file.name): pack(FinishedFile(file.size, file.size, _version_of(file))) for file in files}
         )
-        count_added(tx, self._job, files=len(files), rows=rows)
+        dated = (InputFile(file.written_at, encodable(file.name)) for file in files if file.written_at)
+        count_added(tx, self._job, files=len(files), rows=rows, oldest=min(dated, default=None))
 
 
 def _key_of(name: str) -> bytes:

@@ -15,6 +15,7 @@ from palm.connectors.files.source.file_source import FileSource, Position, conte
 from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FinishedFiles
 from palm.connectors.files.source.full_paths import root_of
 from palm.connectors.files.source.partitions import Partitions
+from palm.connectors.files.source.replaced_inputs import warn_of_replaced_inputs
 from palm.connectors.files.storage.locations import FileInfo, Location
 from palm.core.text.printable import encodable
 from palm.errors import JobChanged
@@ -44,6 +45,7 @@ class IncrementalSource(FileSource):
         self._listing, self._journal = listing, journal
         self._finished = FinishedFiles(journal.job, journal.source_index, root=root_of(location))
         journal.read(self._finished.load)
+        warn_of_replaced_inputs(location, listing, self._finished, journal.read, types.warnings)
         self._unrecorded: dict[str, FileInfo] = {}
         """The files that have been opened and are not yet recorded as finished, as they were when they were opened."""
         self._record_counts: dict[str, int] = {}

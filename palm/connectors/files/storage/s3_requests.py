@@ -51,6 +51,23 @@ def list_pages(fs: Any, prefix: str, **parameters: str) -> Iterator[dict[str, An
         request["ContinuationToken"] = page["NextContinuationToken"]
 
 
+def list_page_after(
+    fs: Any, root: str, prefix: str, after: str, *, is_recursive: bool
+) -> tuple[dict[str, float], str | None]:
+    """List one page of the objects that begin with `prefix` and sort after `after`. Names are relative to `root`.
+
+    Returns the time of each object by its name, and the last name if more pages follow.
+    """
+    _, root_key = _split_prefix(fs, root)
+    parameters = {} if is_recursive else {"Delimiter": "/"}
+    if after != prefix:
+        parameters["StartAfter"] = root_key + after
+    page = next(list_pages(fs, root + prefix, **parameters))
+    times = {each["Key"].removeprefix(root_key): each["LastModified"].timestamp() for each in page.get("Contents", [])}
+    folders = [each["Prefix"].removeprefix(root_key) for each in page.get("CommonPrefixes", [])]
+    return times, max([after, *times, *folders]) if page.get("IsTruncated") else None
+
+
 def _split_prefix(fs: Any, prefix: str) -> tuple[str, str]:
     bucket, key, _ = fs.split_path(f"{prefix}x")  # fsspec may strip a final slash
     return bucket, key.removesuffix("x")

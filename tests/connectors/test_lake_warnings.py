@@ -1,0 +1,288 @@
+"""The warnings about a second job on a lake: when they appear, that their remedies work, and what they cost."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from pathlib import Path
+
+import duckdb
+import pandas
+import pyarrow.dataset
+import pyarrow.parquet
+import pytest
+
+from palm import ConnectorError, Files, Merge, RegisteredServer
+from palm.connectors.files.sink import partition_listing
+from palm.connectors.files.sink.folder_layout import FolderLayout
+from palm.connectors.files.sink.type_conflicts import TypeCheck
+from palm.connectors.files.storage.locations import Location
+from palm.named_jobs.connector import JobContext
+from tests import test_docs
+from tests.connectors.lakes import open_lake
+from tests.connectors.test_failing_requests import running_store, s3  # noqa: F401  # fixtures
+
+OTHER_FILE = "0a1b2c3d-400000000000.parquet"
+
+
+@pytest.fixture(params=["disk-ordinary", "s3-direct"])
+def lake(request):
+    place, kind = request.param.split("-")
+    with open_lake(place, direct=kind == "direct") as opened:
+        opened.upload("in/a.csv", [(1, 5), (2, 6)])
+        yield opened
+
+
+in_a_bucket = pytest.mark.parametrize("lake", ["s3-ordinary", "s3-direct"], indirect=True)
+
+
+def backfill_with_waiting_file(lake, rows=((2, 7),)):
+    lake.run_nightly()
+    lake.upload("in/b.csv", rows)
+    lake.run("backfill", "in/*.csv", replace=True)
+
+
+def test_guide_gets_only_the_warning_that_it_announces(caplog):
+    test_docs.test_examples_return_the_values_in_their_comments("nightly-jobs")
+    [record] = caplog.records
+    assert record.name == "palm.client.data"
+    assert record.getMessage().startswith("job 'silver': the job 'sales-correction-2' has replaced day=2026-12-30 in ")
+
+
+# -- replacements ------------------------------------------------------------------------------------------------------
+
+
+def test_replacement_logs_its_partitions(lake, caplog):
+    caplog.set_level(logging.INFO, "palm.client.progress")
+    backfill_with_waiting_file(lake, [(3, 7)])
+    assert f"replacing day=1, day=2 in {lake.root}/bronze" in caplog.text
+    assert "nothing to replace for day=3 in" in caplog.text
+
+
+def test_incremental_job_warns_whenever_it_deletes_and_the_remedy_restores_the_rows(lake):
+    lake.upload("in/b.csv", [(3, 7)])
+    lake.run_nightly()
+    lake.remove("in/")
+    for day in 1, 2:
+        lake.upload(f"in/late-{day}.csv", [(day, 9)])
+        [warning] = lake.run_nightly("second", replace=True)
+        assert f"deleting other jobs' files from day={day} in {lake.root}/bronze" in warning
+
+    lake.upload("fix/all.csv", rows := [(1, 5), (1, 9), (2, 6), (2, 9)])
+    assert not lake.run("restore", "fix/all.csv", replace=True)
+    lake.upload("in/late-3.csv", [(3, 9)])
+    assert not lake.run_nightly("third", continues="second")
+    assert lake.rows() == Counter([*rows, (3, 7), (3, 9)])
+
+
+def test_files_of_a_continued_job_get_no_warning_even_after_its_deletion(lake):
+    lake.run_nightly()
+    lake.upload("in/b.csv", [(1, 7)])
+    assert not lake.run_nightly("second", continues="nightly")
+    lake.client.named_jobs.delete("nightly")
+    lake.upload("in/c.csv", [(2, 8)])
+    assert not lake.run_nightly("third", continues="second")
+
+
+def test_incremental_job_is_not_advised_to_replace(lake):
+    lake.run_nightly()
+    [warning] = lake.run_nightly("second")
+    assert "has files of another job" in warning and "continues=" in warning and "replace" not in warning
+
+
+# -- replaced inputs and backfills -------------------------------------------------------------------------------------
+
+
+def test_inputs_that_were_only_removed_get_no_warning(lake):
+    lake.run_nightly()
+    lake.run_silver()
+    lake.remove("bronze/")
+    lake.upload("in/b.csv", [(1, 7)])
+    assert lake.run_nightly() + lake.run_silver() == []
+
+
+@in_a_bucket
+def test_replacement_that_has_not_deleted_the_old_inputs_yet_is_reported_once(lake):
+    lake.run_nightly()
+    lake.run_silver()
+    lake.store.undeletable = set(lake.store.objects)
+    with pytest.raises(ConnectorError):
+        lake.run("backfill", "in/*.csv", replace=True)
+    [warning] = lake.run_silver()
+    assert "'backfill' has replaced day=1, day=2" in warning
+    assert not lake.run_silver()
+
+
+@pytest.mark.parametrize("lake", ["disk-ordinary"], indirect=True)
+def test_replaced_input_of_a_merge_is_reported(lake, caplog):
+    class Rows(RegisteredServer):
+        def ignore(self, row: dict) -> None: ...
+
+    lake.sim.serve(Rows, name="rows")
+    for name in "first", "second":
+        lake.run(name, "in/*.csv", replace=True)
+        lake.client.run("merge", Merge(sale=Files(f"{lake.root}/bronze", incremental=True)), "rows.ignore")
+    [warning] = caplog.messages
+    assert warning.startswith("job 'merge': the job 'second' has replaced")
+
+
+def test_retry_of_rows_that_a_backfill_has_loaded_is_reported(lake):
+    lake.run_nightly(headers={"broken": "yes"})
+    lake.run("backfill", "in/*.csv", replace=True)
+    lake.upload("in/b.csv", [(1, 7)])
+    assert not lake.run_nightly()
+    lake.client.named_jobs.retry("nightly")
+    [warning] = lake.run_nightly()
+    assert "day=1, day=2" in warning and "'a.csv'" in warning and lake.rows()[1, 5] == 2
+
+
+@in_a_bucket
+def test_backfill_is_reported_by_the_run_that_completes_a_failed_one(lake):
+    def fail_at_the_end(request):
+        if request.operation == "list" and ".palm" in request.name and lake.rows()[2, 7] == 2:
+            raise OSError("planted")
+
+    backfill_with_waiting_file(lake)
+    lake.store.on_request = fail_at_the_end
+    with pytest.raises(ConnectorError, match="planted"):
+        lake.run_nightly()
+    lake.store.on_request = lake.set_time
+    [warning] = lake.run_nightly()
+    assert "day=2" in warning and "'backfill'" in warning and "'b.csv'" in warning
+
+
+def test_two_nightly_jobs_with_their_own_inboxes_share_partitions_quietly(lake):
+    lake.upload("web/a.csv", [(3, 1)])
+    for night in "bc":
+        assert lake.run_nightly() + lake.run("web", "web/*.csv", incremental=True) == []
+        lake.upload(f"in/{night}.csv", [(4, 1)])
+        lake.upload(f"web/{night}.csv", [(4, 2)])
+
+
+# -- types and missing values ------------------------------------------------------------------------------------------
+
+
+def amounts_in(folder: Path, *, union_by_name: bool = False) -> list:
+    query = f"SELECT amount FROM read_parquet(?, union_by_name = {union_by_name}) ORDER BY 1"
+    return [amount for (amount,) in duckdb.execute(query, [f"{folder}/**/*.parquet"]).fetchall()]
+
+
+def test_type_conflict_is_reported_once_and_both_remedies_work(lake, tmp_path):
+    lake.run_nightly(function="whole")
+    lake.upload("in/b.csv", [(3, 19.99)])
+    [warning] = lake.run_nightly("floats", continues="nightly")
+    assert f"'amount' is double in this job's files in {lake.root}/bronze, but int64" in warning
+    lake.upload("in/c.csv", [(4, 1)])
+    assert not lake.run_nightly("floats", continues="nightly")
+    assert amounts_in(lake.download("bronze", tmp_path)) == [1, 5, 6, 20]
+
+    assert amounts_in(lake.download("bronze", tmp_path), union_by_name=True) == [1, 5, 6, 19.99]
+    assert not lake.run_nightly("rebuild", folder="new")
+    assert amounts_in(lake.download("new", tmp_path)) == [1, 5, 6, 19.99]
+
+
+@pytest.mark.parametrize(
+    ("file", "partition_by", "replace"),
+    [("{id}.parquet", None, False), ("{id}/rows.parquet", "day", False), ("{id}.parquet.gz", "day", True)],
+)
+def test_nightly_job_notices_that_a_rebuild_has_changed_a_type(lake, file, partition_by, replace):
+    lake.file, lake.partition_by = file, partition_by
+    lake.run_nightly(function="whole", replace=replace)
+    assert not lake.run("rebuild", "in/*.csv", replace=True)
+    lake.upload("in/b.csv", [(0, 7)])
+    [warning] = lake.run_nightly(function="whole", replace=replace)
+    assert "'amount' is int64" in warning
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "conflicts"),
+    [
+        (pyarrow.string(), pyarrow.large_string(), False),
+        (pyarrow.string(), pyarrow.dictionary(pyarrow.int8(), pyarrow.string()), False),
+        (pyarrow.list_(pyarrow.null()), pyarrow.list_(pyarrow.int64(), 2), False),
+        (pyarrow.timestamp("us", "UTC"), pyarrow.timestamp("us", "Europe/Madrid"), False),
+        (pyarrow.timestamp("us", "UTC"), pyarrow.timestamp("us"), True),
+        (pyarrow.decimal128(9, 1), pyarrow.decimal128(9, 2), True),
+        (pyarrow.struct({"a": pyarrow.int64()}), pyarrow.struct({"a": pyarrow.float64()}), True),
+    ],
+    ids=str,
+)
+def test_types_conflict_only_if_parquet_tells_them_apart(tmp_path, caplog, first, second, conflicts):
+    pyarrow.parquet.write_table(pyarrow.schema({"value": first}).empty_table(), tmp_path / f"part-{OTHER_FILE}")
+    location = Location(f"{tmp_path}/{{id}}.parquet", {}, is_output=True)
+    check = TypeCheck(location, FolderLayout(location, []), JobContext("job", "ffffffff", None))
+    check.compare(pyarrow.schema({"value": second, "new": second}))
+    assert len(caplog.messages) == conflicts
+
+
+def test_missing_partition_value_is_reported_once_and_both_remedies_work(lake, tmp_path):
+    lake.upload("in/b.csv", [("", 7)])
+    [warning] = lake.run_nightly()
+    assert f"'day' go to day=__HIVE_DEFAULT_PARTITION__ in {lake.root}/bronze" in warning
+    lake.upload("in/c.csv", [("", 8)])
+    assert not lake.run_nightly()
+
+    partitioning = pyarrow.dataset.partitioning(flavor="hive")
+    assert pandas.read_parquet(lake.download("bronze", tmp_path), partitioning=partitioning).day.isna().sum() == 2
+    assert not lake.run_nightly("filled", folder="new", function="filled")
+    assert len(pandas.read_parquet(lake.download("new", tmp_path))) == 4
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+def requests_of_checks(lake) -> list:
+    requests = lake.store.select(prefix="bronze")
+    return [each for each in requests if each.operation in ("list", "head", "read") and "/." not in each.name]
+
+
+@in_a_bucket
+@pytest.mark.parametrize("partition_by", ["day", None])
+def test_checks_take_a_few_requests_however_large_the_lake(lake, partition_by):
+    lake.partition_by = partition_by
+    backfill_with_waiting_file(lake, [(2, 7), (9, 8)])
+    content = next(iter(lake.contents("bronze/").values()))
+    for number in range(12_000):
+        partition = f"day={number // 2}/" if partition_by else ""
+        lake.store.put(f"bronze/{partition}00000000-{400000000000 + number}.parquet", content)
+    [warning] = lake.run_nightly()
+    assert "'backfill'" in warning
+    assert len(requests_of_checks(lake)) <= 7
+    assert len(lake.store.select("read", "bronze")) == 1
+    lake.run_nightly()
+    assert len(requests_of_checks(lake)) <= 1
+
+
+@in_a_bucket
+def test_only_a_run_after_a_replacement_lists_all_of_many_partitions(lake):
+    rows = [(day, 7) for day in range(10, 30)]
+    backfill_with_waiting_file(lake, rows)
+    lake.store.page_keys = 1
+    [warning] = lake.run_nightly()
+    assert warning.count("day=") == len(rows)
+    lake.upload("in/c.csv", rows)
+    assert not lake.run_nightly()
+    assert [each.name for each in requests_of_checks(lake)].count("bronze/day=") == partition_listing.MAX_LISTINGS
+
+
+@in_a_bucket
+@pytest.mark.parametrize("denied", ["list", "read"])
+def test_denied_request_of_a_check_is_no_error(lake, denied):
+    def deny(request):
+        if request.operation == denied and request.name.startswith("bronze/day"):
+            raise PermissionError("denied")
+
+    backfill_with_waiting_file(lake)
+    lake.store.on_request = deny
+    lake.run_nightly()
+    assert lake.store.select(denied, "bronze/day") and lake.last_run.ledger.delivered == 3
+
+
+def test_s3fs_lists_the_jobs_of_some_partitions_in_one_request(s3):  # noqa: F811  # the fixture
+    location = s3.files("out [1]/{id}.parquet")._locate(is_output=True)
+    for name in "a", "b c%2F", "d", "é":
+        s3.put(f"out [1]/name={name}/{OTHER_FILE}", b"rows")
+    requests, wanted = [], {"name=b c%2F/", "name=é/"}
+    s3.refusal = requests.append
+    files = list(partition_listing.list_other_jobs(location, FolderLayout(location, ["name"]), wanted, (), False))
+    assert {file.partition for file in files if file.written_at} == wanted and len(requests) == 1
