@@ -404,8 +404,9 @@ class Nights:
             has_failures = bool(job.continues.failed or job.continues.changes)
             assert sum("deleting that job" in text for text in warnings) == has_failures, warnings
         if job.incremental:
+            about_inputs = [text for text in warnings if "already existed" not in text]  # see the model of lakes
             for name in job.known.keys() - job.changes.keys():
-                mentions = sum(posixpath.basename(name) in text for text in warnings)
+                mentions = sum(posixpath.basename(name) in text for text in about_inputs)
                 assert mentions == (name in touched), (name, warnings)
             if touched:
                 reach("a file was rewritten at the same size")
