@@ -30,7 +30,7 @@ from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
 from tests.support import forked
 from tests.support.cluster import cluster
-from tools import api, command_reference
+from tools import api
 
 ROOT = Path(__file__).parents[1]
 PAGES = [
@@ -237,7 +237,7 @@ def test_reference_lists_every_option_under_its_command(parser: argparse.Argumen
         own = re.findall(r"--[\w-]+", command.format_usage())
         return set(own).union(*map(options_of, subcommands_of(command).values()))
 
-    cluster_options, *entries = command_reference.text().split("\n### palm ")
+    cluster_options, *entries = api.commands.text().split("\n### palm ")
     for (name, command), entry in zip(subcommands_of(parser).items(), entries, strict=True):
         text = entry + cluster_options if "#cluster-options" in entry else entry
         first_cells = " ".join(re.findall(r"(?m)^\| `(.*?)`", text))

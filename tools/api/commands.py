@@ -110,7 +110,7 @@ def _summaries(parser: argparse.ArgumentParser) -> dict[str, str]:
 
 
 def _actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
-    hidden = argparse._HelpAction | argparse._SubParsersAction
+    hidden = (argparse._HelpAction, argparse._SubParsersAction)
     return [action for action in parser._actions if not isinstance(action, hidden) and action.help != argparse.SUPPRESS]
 
 

@@ -1,1 +1,0 @@
-"""Scripts that build, test and document PALM."""
