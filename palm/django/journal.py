@@ -165,7 +165,7 @@ class DjangoJournal:
         with self.transaction(read_only=True) as tx:
             return tx.execute_batch(queries)
 
-    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+    def subscribe(self, channel: str, callback: Callable[[str], None], *others: str) -> Callable[[], object]:
         """Deliver nothing, which subscribers must tolerate."""
         return lambda: None
 

@@ -22,9 +22,9 @@ read never ends in the middle of a line.
 
 def notify(database: str, channel: str, text: str) -> None:
     """Send `text` to the channel's listeners. A listener that cannot be reached does not receive the notification."""
-    folder, prefix = _folder(database), channel_id(channel)
+    folder, id = _folder(database), channel_id(channel)
     try:
-        pipes = [os.path.join(folder, name) for name in os.listdir(folder) if name.startswith(prefix)]
+        pipes = [os.path.join(folder, name) for name in os.listdir(folder) if id in name and not name.startswith(".")]
     except OSError:
         return
     for pipe in pipes:
@@ -46,13 +46,14 @@ def _write(pipe: str, line: bytes) -> None:
 
 
 class PipeListener:
-    """Receives a channel's notifications through a named pipe. Implements `palm.journal.subscriptions.Listener`.
+    """Receives notifications through a named pipe. Implements `palm.journal.subscriptions.Listener`.
 
     The pipe has the same permissions as the database file, so any user who can write to the database can notify.
     """
 
-    def __init__(self, database: str, channel: str) -> None:
-        folder, name = _folder(database), f"{channel_id(channel)}-{os.urandom(8).hex()}"
+    def __init__(self, database: str, *channels: str) -> None:
+        # Releases up to 0.8.0 match only the beginning of the name, and so reach only the first channel.
+        folder, name = _folder(database), "-".join([*map(channel_id, channels), os.urandom(8).hex()])
         self._path, hidden = os.path.join(folder, name), os.path.join(folder, f".{name}")
         try:
             mode = os.stat(database).st_mode & 0o666

@@ -10,11 +10,12 @@ from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence, TypeVar
 
 from palm.errors import JournalError
+from palm.journal.connection_limits import reached_limit
 from palm.journal.forks import postponing_forks
 from palm.journal.schema import MIGRATIONS, Migration
-from palm.journal.subscriptions import Listener, Subscriptions
+from palm.journal.subscriptions import Listener, Subscriptions, pause_listeners
 from palm.journal.upgrade import upgrade
-from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, Transaction, confirming
+from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, Transaction, confirming, journal_timeout
 
 MAX_CONNECTIONS = 8
 """The maximum number of concurrent transactions of one client. Any further transaction waits for a free connection.
@@ -25,6 +26,11 @@ ACQUIRE_TIMEOUT_S = 30.0
 
 TRIM_DELAY_S = 5.0
 """How long after a burst of concurrent transactions all idle connections but one are closed."""
+
+FREED_CONNECTION_WAITS_S = 0.02, 0.1, 0.3
+"""The pauses before each attempt to get a listener's connection, which counts until its server process has exited."""
+
+PROBE_TIMEOUT_S = 5.0
 
 Result = TypeVar("Result")
 
@@ -52,7 +58,7 @@ class Database(Protocol):
     dialect: Dialect
 
     def connect(self) -> Connection: ...
-    def listen(self, channel: str) -> Listener | None: ...
+    def listen(self, *channels: str) -> Listener | None: ...
 
 
 class PooledJournal:
@@ -66,6 +72,8 @@ class PooledJournal:
         self._database = database
         self._migrations = migrations
         self._is_migrated = False
+        self._may_lack_connection = False
+        """Whether a connection has been refused, or a listener has lost its own, since the last transaction."""
         self._fork_guard = postponing_forks if self.dialect == "sqlite" else nullcontext
         self._trim_timers: dict[int, threading.Timer] = {}
         self._idle: dict[int, list[Connection]] = {}
@@ -77,7 +85,7 @@ class PooledJournal:
         SQLite's write lock. Writers wait on a semaphore because they would otherwise have to poll for SQLite's write
         lock.
         """
-        self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
+        self._subscriptions: dict[int, dict[tuple[str, ...], Subscriptions]] = {}
         """The subscriptions to the journal's notification channels, keyed by the ID of the process that is
         listening.
         """
@@ -113,9 +121,21 @@ class PooledJournal:
         finally:
             semaphore.release()
 
-    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
-        channels = self._subscriptions.setdefault(os.getpid(), {})
-        return channels.setdefault(channel, Subscriptions(partial(self._database.listen, channel))).add(callback)
+    def subscribe(self, channel: str, callback: Callable[[str], None], *others: str) -> Callable[[], object]:
+        channels = channel, *others
+        new = Subscriptions(self.url, partial(self._open_listener, channels), self._on_connection_failed)
+        return self._subscriptions.setdefault(os.getpid(), {}).setdefault(channels, new).add(callback)
+
+    def _open_listener(self, channels: Sequence[str]) -> Listener | None:
+        # Get a connection for transactions first. After a restart of the database, listeners could take them all.
+        if self._may_lack_connection:
+            with journal_timeout(PROBE_TIMEOUT_S):
+                connection, _ = self._begin(lambda connection: connection.read([]))
+            self._release(connection)
+        return self._database.listen(*channels)
+
+    def _on_connection_failed(self) -> None:
+        self._may_lack_connection = self.dialect == "postgresql"
 
     def close(self) -> None:
         for subscriptions in self._subscriptions.pop(os.getpid(), {}).values():
@@ -162,7 +182,7 @@ class PooledJournal:
             try:
                 connection, is_new = self._idle[os.getpid()].pop(), False
             except LookupError:
-                connection, is_new = self._database.connect(), True
+                connection, is_new = self._connect(), True
             try:
                 return connection, begin(connection)
             except JournalError as error:
@@ -174,7 +194,21 @@ class PooledJournal:
                     self._trim(keep=0)  # they probably lead to the same frozen server
                     raise
 
+    def _connect(self) -> Connection:
+        """Open a connection. At the database's limit, this process's listeners give up theirs for it."""
+        try:
+            return self._database.connect()
+        except JournalError as error:
+            self._on_connection_failed()
+            if reached_limit(error) and pause_listeners(self.url, error):
+                for wait_s in FREED_CONNECTION_WAITS_S:
+                    time.sleep(wait_s)
+                    with suppress(JournalError):
+                        return self._database.connect()
+            raise
+
     def _release(self, connection: Connection) -> None:
+        self._may_lack_connection = False
         if not connection.is_reusable:
             connection.close()
             return

@@ -74,10 +74,10 @@ class SqliteDatabase:
         raw.execute(f"PRAGMA page_size = {_PAGE_BYTES}")
         return raw
 
-    def listen(self, channel: str) -> named_pipes.PipeListener:
+    def listen(self, *channels: str) -> named_pipes.PipeListener:
         with forks.postponing_forks():
             self.connect().close()  # Create the database file first, because the named pipe copies its permissions.
-        return named_pipes.PipeListener(os.path.realpath(self.path), channel)
+        return named_pipes.PipeListener(os.path.realpath(self.path), *channels)
 
 
 def _lock_timeout_s() -> float:

@@ -1,23 +1,39 @@
-"""Delivers the journal's notifications to subscribers. Each channel in use has one listener and one thread."""
+"""Delivers the journal's notifications to subscribers. Each channel in use has one listener and one thread.
+
+Subscribers also poll, so a listener only saves time. At the database's connection limit, transactions come first.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import selectors
 import threading
 from functools import lru_cache, partial
+from random import SystemRandom
 from typing import Callable, Protocol
 
 from palm.errors import JournalError
+from palm.journal.connection_limits import reached_limit
 
 RECONNECT_DELAY_S = 1.0
 CHECK_INTERVAL_S = 5.0
 """How long a listener may be silent before it checks its connection."""
 
+LIMIT_PAUSE_S = 5.0, 10.0
+"""The range of a listener's pause at the connection limit. Dispatchers retry far more often, and so get a free one."""
+
+log = logging.getLogger("palm.journal")
+
+_listening: dict[Subscriptions, tuple[int, str]] = {}
+"""The process id and the journal's URL of each open listener. A worker's functions and its dispatcher have separate
+clients, but share the limit.
+"""
+
 
 class Listener(Protocol):
-    """Receives the notifications of one channel. Its methods raise only JournalError."""
+    """Receives the notifications of its channels. Its methods raise only JournalError."""
 
     def fileno(self) -> int: ...
 
@@ -33,57 +49,102 @@ def channel_id(channel: str) -> str:
     return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
 
 
+def pause_listeners(url: str, refusal: JournalError) -> bool:
+    """Make this process's listeners to a journal close their connections. Returns whether there were any."""
+    found = [subscriptions for subscriptions, key in _listening.copy().items() if key == (os.getpid(), url)]
+    for subscriptions in found:
+        subscriptions.pause(refusal)
+    return bool(found)
+
+
 class Subscriptions:
-    """The subscribers to one notification channel in this process.
+    """The subscribers that share one listener in this process.
 
     The listening thread starts with the first subscriber and runs until `close`, even if no subscriber is left.
     """
 
-    def __init__(self, listen: Callable[[], Listener | None]) -> None:
+    def __init__(self, url: str, listen: Callable[[], Listener | None], on_failure: Callable[[], None]) -> None:
         """`listen` returns None if the database cannot deliver notifications."""
+        self._url = url
         self._listen = listen
+        self._on_failure = on_failure
         self._callbacks: dict[object, Callable[[str], None]] = {}
-        self._stop_read_fd = self._stop_write_fd = -1
+        self._wake_read_fd = self._wake_write_fd = -1
+        self._wake_lock = threading.Lock()
+        """Keeps the thread from closing the pipe while another writes to it."""
         self._is_started = threading.Lock()
+        self._is_closed = self._has_warned = False
+        self._refusal = ""
 
     def add(self, callback: Callable[[str], None]) -> Callable[[], object]:
         key = object()
         self._callbacks[key] = callback
         if self._is_started.acquire(blocking=False):
-            self._stop_read_fd, self._stop_write_fd = os.pipe()
+            self._wake_read_fd, self._wake_write_fd = os.pipe()
             threading.Thread(target=self._run, name="palm-journal-listener", daemon=True).start()
         return partial(self._callbacks.pop, key, None)
 
+    def pause(self, refusal: JournalError) -> None:
+        """Close the listener for a while, as if the database had refused its connection."""
+        with self._wake_lock:
+            if not self._refusal and not self._is_closed:
+                self._refusal = str(refusal)
+                os.write(self._wake_write_fd, b"x")
+
     def close(self) -> None:
-        if self._stop_write_fd >= 0:
-            os.write(self._stop_write_fd, b"x")
+        with self._wake_lock:
+            if self._wake_write_fd >= 0:
+                self._is_closed = True
+                os.write(self._wake_write_fd, b"x")
 
     def _run(self) -> None:
         with selectors.DefaultSelector() as selector:
-            selector.register(self._stop_read_fd, selectors.EVENT_READ)
-            while not selector.select(0):
+            selector.register(self._wake_read_fd, selectors.EVENT_READ)
+            while not self._is_closed:
                 try:
                     if (listener := self._listen()) is None:
-                        selector.select()
+                        self._sleep(selector, None)
                     else:
                         self._relay(listener, selector)
-                except JournalError:  # safe to ignore: subscribers also poll the journal, and see the error then
-                    selector.select(RECONNECT_DELAY_S)
-        os.close(self._stop_read_fd)
-        os.close(self._stop_write_fd)
+                except JournalError as error:  # safe to ignore: subscribers also poll, and see the error then
+                    self._on_failure()
+                    self._sleep(selector, self._on_error(error))
+        with self._wake_lock:
+            os.close(self._wake_read_fd)
+            os.close(self._wake_write_fd)
+
+    def _on_error(self, error: JournalError) -> float:
+        """Warn once of a connection limit, and return the time until the next attempt."""
+        if not reached_limit(error):
+            return RECONNECT_DELAY_S
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("no connection is left for notifications, so this process polls until one is: %s", error)
+        return SystemRandom().uniform(*LIMIT_PAUSE_S)  # workers may all have seeded `random` alike
+
+    def _sleep(self, selector: selectors.BaseSelector, seconds: float | None) -> None:
+        """Wait while there is no listener. Only `close` ends the wait early."""
+        while not self._is_closed and selector.select(seconds):
+            os.read(self._wake_read_fd, 1)
+            self._refusal = ""
 
     def _relay(self, listener: Listener, selector: selectors.BaseSelector) -> None:
         fd = listener.fileno()
         selector.register(fd, selectors.EVENT_READ)
+        _listening[self] = os.getpid(), self._url
         try:
             texts = ["", *listener.receive()]
             while True:
-                for text in dict.fromkeys(texts):
+                for text in texts:
                     for callback in list(self._callbacks.values()):
                         callback(text)
-                if any(key.fd == self._stop_read_fd for key, _ in selector.select(CHECK_INTERVAL_S)):
+                selector.select(CHECK_INTERVAL_S)
+                if self._is_closed:
                     return
+                if self._refusal:
+                    raise JournalError(self._refusal, "unavailable")
                 texts = listener.receive()
         finally:
+            del _listening[self]
             selector.unregister(fd)
             listener.close()

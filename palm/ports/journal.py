@@ -167,8 +167,10 @@ class Journal(Protocol):
     def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
         """Run queries in a read-only transaction, and return the rows of each. All of it takes one round trip."""
 
-    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+    def subscribe(self, channel: str, callback: Callable[[str], None], *others: str) -> Callable[[], object]:
         """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.
+
+        `others` are further channels, which share the callback and the connection.
 
         This method does not block. The callback runs on another thread, and must not block or raise. The callback
         receives an empty string if notifications may have been missed while the subscription was connecting to the

@@ -52,9 +52,10 @@ class DatabaseJournal(PooledJournal):
         with self.transaction(read_only=True) as tx:
             return tx.execute_batch(queries)
 
-    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
-        self._listen(channel)
-        return self._simulated.subscribe(channel, callback)
+    def subscribe(self, channel: str, callback: Callable[[str], None], *others: str) -> Callable[[], object]:
+        for name in channel, *others:
+            self._listen(name)
+        return self._simulated.subscribe(channel, callback, *others)
 
 
 class _WatchedTransaction:

@@ -65,3 +65,15 @@ def test_pipe_of_a_dead_subscriber_is_deleted(tmp_path: Path) -> None:
     with closing(open_journal(str(tmp_path / "j.db"))) as journal:
         publish(journal)
     assert not list(folder.iterdir())
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+def test_one_subscription_gets_several_channels_in_order(kind, tmp_path: Path, request) -> None:
+    url = str(tmp_path / "j.db") if kind == "sqlite" else request.getfixturevalue("postgres_url")
+    texts: SimpleQueue[str] = SimpleQueue()
+    with closing(open_journal(url)) as journal:
+        journal.subscribe("news", texts.put, "weather")
+        assert texts.get(timeout=30) == ""
+        publish(journal)
+        publish(journal)
+        assert [texts.get(timeout=30) for _ in range(4)] == ["another channel", "committed"] * 2

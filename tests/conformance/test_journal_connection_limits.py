@@ -1,0 +1,68 @@
+"""At PostgreSQL's connection limit, transactions come before listeners."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import closing
+from queue import SimpleQueue
+
+import pytest
+
+from palm import JournalError
+from palm.journal import subscriptions
+from palm.journal.urls import open_journal
+from tests.conformance.test_journal_deployments import sql
+from tests.support.cluster import wait_until
+
+
+class LimitedDatabase:
+    def __init__(self, admin_url: str, kind: str) -> None:
+        self.kind = kind
+        self._admin_url = admin_url.rpartition("/")[0] + "/postgres"  # so that it does not count against the limit
+        self._role, database = f"role_{uuid.uuid4().hex}", admin_url.rpartition("/")[2]
+        self._name = self._role if kind == "role" else database
+        self._sessions = f"FROM pg_stat_activity WHERE usename = '{self._role}'"
+        self.url = admin_url.replace("palm@", f"{self._role}@")
+        sql(self._admin_url, f"CREATE ROLE {self._role} LOGIN; ALTER DATABASE {database} OWNER TO {self._role}")
+
+    def set_limit(self, limit: int) -> None:
+        sql(self._admin_url, f"ALTER {self.kind} {self._name} CONNECTION LIMIT {limit}")
+
+    def end_sessions(self) -> None:
+        sql(self._admin_url, f"SELECT pg_terminate_backend(pid) {self._sessions}")
+
+    def which_sessions_listen(self) -> list[bool]:
+        return [listens for (listens,) in sql(self._admin_url, f"SELECT query LIKE 'LISTEN%' {self._sessions}")]
+
+
+@pytest.fixture(params=["role", "database"])
+def database(request, postgres_url: str) -> LimitedDatabase:
+    return LimitedDatabase(postgres_url, request.param)
+
+
+def test_transaction_gets_the_connection_of_another_clients_listener(database: LimitedDatabase, caplog) -> None:
+    texts: SimpleQueue[str] = SimpleQueue()
+    database.set_limit(1)
+    with closing(open_journal(database.url)) as listening, closing(open_journal(database.url)) as working:
+        listening.subscribe("news", texts.put)
+        assert texts.get(timeout=30) == ""
+        assert working.read([("SELECT 1", ())]) == [[(1,)]]
+        wait_until(lambda: "polls" in caplog.text, 30, lambda: caplog.text)
+        with pytest.raises(JournalError, match=f"{database.kind}'s CONNECTION LIMIT.*fewer worker.*PgBouncer"):
+            listening.read([("SELECT 1", ())])
+
+
+def test_listener_reconnects_only_once_there_is_room_for_both(database: LimitedDatabase, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(subscriptions, "LIMIT_PAUSE_S", (0.1, 0.2))
+    texts: SimpleQueue[str] = SimpleQueue()
+    with closing(open_journal(database.url)) as journal:
+        journal.read([])
+        journal.subscribe("news", texts.put)
+        assert texts.get(timeout=30) == ""
+        database.set_limit(1)
+        database.end_sessions()
+        wait_until(lambda: "polls" in caplog.text, 30, lambda: caplog.text)
+        wait_until(lambda: database.which_sessions_listen() == [False], 30, lambda: "no working connection")
+        database.set_limit(2)
+        assert texts.get(timeout=30) == ""
+    assert caplog.text.count(f"{database.kind}'s CONNECTION LIMIT") == 1
