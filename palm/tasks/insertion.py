@@ -18,7 +18,7 @@ from zlib import crc32
 
 from palm.journal.subscriptions import channel_id
 from palm.ports.journal import Dialect, Row, Transaction
-from palm.tasks.notices import CHECK, work_channel
+from palm.tasks.notices import work_channel
 from palm.tasks.requests import EnqueueOptions, NewTask, Statement
 from palm.tasks.states import IS_PAST_KEEP
 from palm.tasks.transaction import listed_ids
@@ -82,7 +82,8 @@ class Insertion:
         if self.can_be_absorbed:
             self._lock(tx)
             found = tx.execute(*self.lookup())
-        ids, statements = self.statements(found)
+        now = time.time()
+        ids, statements = self.statements(found, now)
         for sql, rows in statements:
             if defers:
                 for row in rows:
@@ -90,7 +91,9 @@ class Insertion:
             else:
                 tx.executemany(sql, rows)
         if self._dialect == "sqlite":
-            tx.notify(self._channel, f"{CHECK} 0" if self._request.is_blocked else "")
+            # The row numbers are unknown. Any negative number is below them, and this one tells notices apart.
+            first = -crc32(repr(ids[:1]).encode())
+            tx.notify(self._channel, self._request.notice(now).replace("#", str(first)))
         return ids
 
     def absorbed_by(self, tx: Transaction) -> list[str]:
@@ -122,12 +125,12 @@ class Insertion:
         )
         return sql, [*values, self._namespace, keys, self._namespace, now, ids]
 
-    def statements(self, found: Sequence[Row] = ()) -> tuple[list[str], list[Statement]]:
+    def statements(self, found: Sequence[Row] = (), now: float | None = None) -> tuple[list[str], list[Statement]]:
         """Return the id that stands for each task, and the statements that add the tasks that were not absorbed."""
         if not self.can_be_absorbed:
-            return self._request.statements(self._dialect, self._namespace, self._tasks)
+            return self._request.statements(self._dialect, self._namespace, self._tasks, now)
         added, targets = self._absorb(found)
-        ids, statements = self._request.statements(self._dialect, self._namespace, added) if added else ([], [])
+        ids, statements = self._request.statements(self._dialect, self._namespace, added, now) if added else ([], [])
         if self._must_hold and len(added) < len(targets):
             # The dispatchers may have skipped the held task, and will hear of this at the commit.
             statements.append(("SELECT pg_notify(?, '')", [(channel_id(self._channel),)]))

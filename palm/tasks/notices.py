@@ -20,6 +20,14 @@ CHECK = "check"
 CANCELLED = "cancelled"
 """A running task was cancelled."""
 
+HANDLED = "handled"
+"""`handled ID...`: a receipt, which says that no work is left of the notices with these ids. See `Inbox`."""
+
+FIRE = "fire"
+"""`fire TIME SCHEDULES`: the dispatcher's timer for this Unix time is due. It is never sent, but can get a receipt from
+a dispatcher that declares the same schedules, of which `SCHEDULES` is a checksum.
+"""
+
 FINISHED_CHANNEL = "finished tasks"
 """The notification channel for finished tasks. The text of each notification is two row numbers, `FIRST LAST`, and the
 rows of the finished tasks lie within that range.
@@ -29,6 +37,11 @@ rows of the finished tasks lie within that range.
 def work_channel(namespace: str, server: str) -> str:
     """Return the name of the notification channel that wakes a server's dispatchers."""
     return f"tasks of {namespace} {server}"
+
+
+def receipt_channel(namespace: str, server: str) -> str:
+    """Return the channel for receipts. On the `work_channel`, each would make releases up to 0.8.0 query."""
+    return f"receipts of {namespace} {server}"
 
 
 def lane_tag(key: str, stage: int = 0, is_split: int = 0) -> str:

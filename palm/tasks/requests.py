@@ -131,7 +131,7 @@ class EnqueueOptions(NamedTuple):
         return self.key is not None or self.after_ids is not None
 
     def statements(
-        self, dialect: Dialect, namespace: str, tasks: Sequence[NewTask]
+        self, dialect: Dialect, namespace: str, tasks: Sequence[NewTask], now: float | None = None
     ) -> tuple[list[str], list[Statement]]:
         """Return the ids of the tasks, and the statements that insert the tasks that do not exist yet. For PostgreSQL,
         the statements also notify the dispatchers.
@@ -139,7 +139,7 @@ class EnqueueOptions(NamedTuple):
         This method reads the clock and generates random numbers. In a simulation, it must therefore be called inside
         the client's simulated process.
         """
-        now = time.time()
+        now = now or time.time()
         due_at, queue, is_blocked = self.at or now + self.delay_s, self.queue, self.is_blocked
         start_by = self.expires_at if self.expires_s is None else now + self.expires_s
         # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
@@ -167,10 +167,8 @@ class EnqueueOptions(NamedTuple):
             columns |= {"is_blocked": 1, "is_watched": int(self.key is not None), "key_limit": self.limit}
             columns["needs_check"] = None if flags_first else 1
             columns = {name: value for name, value in columns.items() if value is not None}
-            notice = f"{CHECK} #"
         else:
             columns["due_at"] = due_at
-            notice = f"{DUE} {due_at}" if is_delayed else f"{READY} # {lane_tag(queue.key)}"
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids, reused, values = [], [], [*columns.values()]
@@ -188,12 +186,19 @@ class EnqueueOptions(NamedTuple):
             if flags_first:
                 values.append(int(index == 0))
         if dialect == "postgresql":
-            values += channel_id(work_channel(namespace, queue.server)), notice
+            values += channel_id(work_channel(namespace, queue.server)), self.notice(now)
         own = "id", "payload_form", "payload", *["name"] * has_names, *["unique_key"] * can_absorb
         own += ("needs_check",) * flags_first
         insert = _insert_sql(dialect, tuple(columns), own, len(tasks), len(reused) > 1), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
+
+    def notice(self, now: float) -> str:
+        """Return the notice for tasks that are added at this time, with `#` in the place of the first row number."""
+        if self.is_blocked:
+            return f"{CHECK} #"
+        due_at = self.at or now + self.delay_s
+        return f"{DUE} {due_at}" if due_at > now else f"{READY} # {lane_tag(self.queue.key)}"
 
 
 def _may_be_json(payload: bytes) -> bool:

@@ -163,12 +163,14 @@ class Claims:
         where: str = "TRUE",
         *values: object,
         by_turn: bool = False,
+        locks: bool = True,
     ) -> Statement:
         """Return the query that locks the lane's first ready tasks from row number `first` on, unless it is paused.
 
         With `by_turn`, the tasks that have waited longest come first, and `where` must include `HAS_LIMIT`.
         """
         table = "palm_tasks"
+        lock = tx.skip_locked if locks else ""
         of_lane, order = _lane_clauses(lane)
         if by_turn:
             order = "due_at, number"
@@ -176,7 +178,7 @@ class Claims:
                 table += " INDEXED BY palm_tasks_by_turn"
         sql = (
             f"SELECT {columns} FROM {table} WHERE {_OF_SERVER} AND state = 'ready' AND {of_lane} AND number >= ? "
-            f"AND holder IS NULL AND {where} AND {_IS_NOT_PAUSED} ORDER BY {order} LIMIT ? {tx.skip_locked}"
+            f"AND holder IS NULL AND {where} AND {_IS_NOT_PAUSED} ORDER BY {order} LIMIT ? {lock}"
         )
         lane_values = lane.key, lane.key, lane.stage
         pause_values = tx.namespace, lane.key, lane.key

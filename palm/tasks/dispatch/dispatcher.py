@@ -11,6 +11,7 @@ is taken over. Nothing but the journal ever runs a stage again. See docs/interna
 2. The *exchange* stores the new outcomes and makes new claims.
 3. The *sweep* searches the whole table for work that no notice has announced. Another exchange follows it.
 4. The `Settler` expires late tasks, unblocks those that wait for a key or for other tasks, and deletes old ones.
+5. Among many dispatchers, one that was idle sends a *receipt*, which saves the others their queries. See `Inbox`.
 
 The first three usually take two round trips each, however many lanes there are: one for the statements, which
 `together` merges, and one for the commit. The simplest exchange takes only one.
@@ -49,6 +50,7 @@ from palm.tasks import blocking, notices
 from palm.tasks.dispatch.claims import SUSPECT_CRASHES, Claims
 from palm.tasks.dispatch.held_claims import HeldClaims
 from palm.tasks.dispatch.hung_parents import HungParents
+from palm.tasks.dispatch.inbox import Inbox
 from palm.tasks.dispatch.last_chance import LastChance
 from palm.tasks.dispatch.lease import Lease
 from palm.tasks.dispatch.local_runner import LocalRunner, Offer
@@ -56,6 +58,7 @@ from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finish
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
+from palm.tasks.dispatch.receipts import fire_notice, send_receipt
 from palm.tasks.dispatch.remote_runner import Plan, RemoteRunner
 from palm.tasks.dispatch.settler import Settler
 from palm.tasks.dispatch.stalled_sessions import end_stalled_sessions, has_stalled_session, label_session
@@ -118,7 +121,13 @@ class Dispatcher:
         self._lanes = ReadyLanes(self._claims, self._django)
         self._last_chance = LastChance(self._claims, self._runs_in_process)
         self._roster = Roster(self._server, self._id, instance.host.name)
-        self._notices: deque[str] = deque()
+        self._notifications: deque[tuple[str, int]] = deque()
+        """The texts that the journal's listener has received, each with the host's time."""
+        self._own_notices: deque[str] = deque()
+        self._inbox = Inbox(self._id)
+        self._unsubscribe: Callable[[], object] | None = None
+        self._has_claimed = False
+        """Whether this dispatcher has made a claim since it last was idle."""
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._stop_cause = ""
@@ -155,12 +164,11 @@ class Dispatcher:
         self._signal.set()
 
     def _on_notification(self, text: str) -> None:
-        self._notices.append(text)
+        self._notifications.append((text, self._host.now()))
         self._signal.set()
 
     def _run(self) -> None:
         core, is_connected = self._core, False
-        unsubscribe = core.journal.subscribe(notices.work_channel(core.namespace, self._server), self._on_notification)
         while self._on_stopped is None:
             try:
                 if not is_connected:
@@ -173,7 +181,8 @@ class Dispatcher:
             else:
                 self._watchdog.on_progress()
                 self._signal.wait(wait_s)
-        unsubscribe()
+        if self._unsubscribe is not None:
+            self._unsubscribe()
         if is_connected:
             with suppress(PalmError):  # the other dispatchers will take over
                 self._shut_down()
@@ -194,7 +203,7 @@ class Dispatcher:
             label_session(tx, self._id)
             yield tx
         # Take the transaction's own notices directly. Reminders are not sent through the database at all.
-        self._notices.extend(text for server, text in tx.notices if server == self._server)
+        self._own_notices.extend(text for server, text in tx.notices if server == self._server)
 
     def _run_iteration(self) -> float:
         """Do the work that is due, and return the number of seconds to wait before the next iteration."""
@@ -206,6 +215,8 @@ class Dispatcher:
             self._must_scan = True  # which finds their next firing
         if time.monotonic() >= self._heartbeat_at:
             self._heartbeat()
+        if self._unsubscribe is None:  # only now, so that the listener cannot take the last free connection
+            self._listen()
         is_draining = self._is_draining  # read once, because the instance's thread sets it
         to_settle, waits_for_others = self._exchange(is_draining)
         if self._sweep_timer.is_due:
@@ -215,6 +226,7 @@ class Dispatcher:
             more_to_settle, waits_for_others = self._exchange(is_draining)
             to_settle += more_to_settle
         self._settler.work(to_settle)
+        self._send_receipt()
         if is_draining:
             # A function that has timed out may never return, so the drain does not wait for it.
             is_running = len(self._held.ids) > self._local.overdue_count
@@ -223,21 +235,42 @@ class Dispatcher:
         return self._time_to_wait_s(waits_for_others)
 
     def _time_to_wait_s(self, waits_for_others: bool) -> float:
-        if self._notices or self._held.outcomes:
+        if self._notifications or self._own_notices or self._held.outcomes:
             return 0
         if self._settler.has_work:
             return MIN_WAIT_S
         until_write_s = min(self._heartbeat_at, self._progress.due_at) - time.monotonic()
         until_due_s = min(self._due_timer.due_at, self._lanes.resume_at) - time.time()
-        wait_s = min(until_write_s, until_due_s)
+        until_notice_s = (self._inbox.due_at - self._host.now()) / 1e9
+        wait_s = min(until_write_s, until_due_s, until_notice_s)
         if waits_for_others and self._lanes.pending:
             wait_s = min(wait_s, REMOTE_POLL_S)
         return max(MIN_WAIT_S, wait_s)
 
+    # -- notices ------------------------------------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        server = self._core.namespace, self._server
+        work, receipts = notices.work_channel(*server), notices.receipt_channel(*server)
+        self._unsubscribe = self._core.journal.subscribe(work, self._on_notification, receipts)
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether this dispatcher knows of no task that it could claim."""
+        if self._own_notices or self._due_timer.has_snoozed_tasks:
+            return False
+        return all(lane in self._missing for lane in self._lanes.pending)
+
     def _read_notices(self) -> None:
-        for _ in range(len(self._notices)):  # not until it is empty, because another thread keeps adding to it
+        is_idle = self._is_idle
+        if is_idle:
+            self._has_claimed = False
+            self._defer_timer()
+        for text, arrived_at in _take_all(self._notifications):
+            self._inbox.add(text, arrived_at)
+        for text in *_take_all(self._own_notices), *self._inbox.take(self._host.now(), is_idle=is_idle):
             try:
-                self._on_notice(self._notices.popleft())
+                self._on_notice(text)
             except ValueError:  # a malformed number
                 self._must_scan = True
 
@@ -247,7 +280,7 @@ class Dispatcher:
                 is_known_lane = self._lanes.on_ready(int(first), tag)
                 if not is_known_lane:
                     self._must_scan = True
-            case [notices.DUE, at]:
+            case [notices.DUE, at] | [notices.FIRE, at, _]:
                 self._due_timer.on_delayed(float(at))
             case [notices.CHECK, first]:
                 self._settler.on_unchecked(int(first))
@@ -256,6 +289,23 @@ class Dispatcher:
                     self._heartbeat_at = _AT_ONCE
             case _:  # such as the empty notification of release 0.3.0
                 self._must_scan = True
+
+    def _defer_timer(self) -> None:
+        """Turn a due timer into a notice, because the timers of all other dispatchers are due too."""
+        timer = self._due_timer
+        if self._inbox.can_defer(notices.FIRE) and timer.due_at <= time.time():
+            self._inbox.add(fire_notice(timer.due_at, timer.declared), self._host.now())
+            timer.due_at = inf  # until the notice is taken, or its receipt brings the next time
+
+    def _send_receipt(self) -> None:
+        """Answer the notices that this dispatcher has acted on, once it has nothing more urgent to do."""
+        if self._must_scan or self._local.offers or self._local.outcomes:
+            return
+        if not self._is_idle and not self._has_claimed:  # it is still waiting for a slot
+            return
+        if texts := self._inbox.take_unanswered(self._host.now()):
+            with self._transaction() as tx:
+                send_receipt(tx, self._server, texts, self._lanes, self._due_timer.declared)
 
     # -- claiming -----------------------------------------------------------------------------------------------------
 
@@ -431,6 +481,7 @@ class Dispatcher:
     def _accept(self, claimed: Sequence[Claim], plans: Mapping[Lane, Plan], *, is_local: bool) -> list[Claim]:
         """Take note of new claims, and return those that may run. An at-most-once stage must not run after a crash."""
         self._held.ids.update(claim.claim_id for claim in claimed)
+        self._has_claimed |= bool(claimed)
         runnable = []
         for claim in claimed:
             if claim.crashes and self._may_have_run_once(claim, plans.get(claim.lane), is_local):
@@ -501,6 +552,7 @@ class Dispatcher:
             self._core.world.submit(partial(self._remote.revoke, revoked))
         self._lease.renew(began_ns, self._host.now())
         self._local.set_round_trip(self._lease.round_trip_ns)
+        self._inbox.on_heartbeat(self._placement.all_dispatchers(), self._lease.round_trip_ns)
         # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)

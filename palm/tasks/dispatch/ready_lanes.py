@@ -79,6 +79,14 @@ class ReadyLanes:
         self.pending[lane] = None
         return True
 
+    def has_ready(self, tx: TaskTransaction, first: int, tag: str) -> Queries[bool]:
+        """Return whether tasks of a notice are still ready. If `on_ready` did not know the lane, `scan` first."""
+        lane = self._by_tag.get(tag)
+        if lane is None:
+            return False
+        [rows] = yield [self._claims.select_ready(tx, "number", lane, first, 1, locks=False)]
+        return bool(rows)
+
     @property
     def resume_at(self) -> float:
         """The time at which the next postponed lane is due."""

@@ -1,0 +1,121 @@
+"""`Inbox`, which keeps one new task from making every idle dispatcher query the journal.
+
+A notice reaches all of a server's dispatchers, and its text ranks them. The first acts at once. The others *defer*
+it, and follow in waves that double in size, in case the earlier ones are busy or dead, or there is work for many. A
+dispatcher that has acted checks the journal, and sends a *receipt* if none of the work is left. The others then drop
+the notice. Without a receipt every dispatcher acts, so a wrong rank or a lost receipt never costs more than the wait.
+
+This module does no I/O. All times are the host's (ns).
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from math import inf
+from typing import Mapping, NamedTuple
+from zlib import crc32
+
+from palm.tasks import notices
+from palm.tasks.roster import Member
+
+MAX_EAGER_DISPATCHERS = 4
+"""With up to this many, all act at once, because a receipt would cost about as much as it saves."""
+
+MAX_DELAY_NS = {notices.READY: 250_000_000, notices.CHECK: 150_000_000, notices.FIRE: 150_000_000}
+"""The kinds of notices that may be deferred. Either of the others leads to a `READY`, so two delays can add up."""
+
+MIN_WAVE_NS = 50_000_000
+
+RECEIPT_ROUND_TRIPS = 4
+"""How long a receipt takes to arrive: up to two round trips to claim, and two to check and send."""
+
+MAX_RECEIPT_NOTICES = 50
+"""Keeps a receipt within the 512 bytes that every pipe writes atomically."""
+
+MAX_COUNTED_TEXTS = 1_000
+
+
+class _Deferred(NamedTuple):
+    text: str
+    act_at: int
+    all_act_at: int
+
+
+class Inbox:
+    """Decides when a dispatcher acts on the notices from the journal. Only the dispatcher's thread uses it."""
+
+    def __init__(self, dispatcher: str) -> None:
+        self._dispatcher = dispatcher
+        self._index = 0
+        self._peers = 1
+        """The number of dispatchers that run the same functions, including this one, which has `_index` among them."""
+        self._is_crowded = self._is_listening = False
+        self._wave_ns = MIN_WAVE_NS
+        self._counts = OrderedDict[str, int]()
+        self._urgent: list[str] = []
+        self._deferred: dict[str, _Deferred] = {}
+        self._unanswered: dict[str, _Deferred] = {}
+        """The notices that were taken, and that others may still be deferring. Both mappings are keyed by id."""
+
+    @property
+    def due_at(self) -> float:
+        return min((notice.act_at for notice in self._deferred.values()), default=inf)
+
+    def on_heartbeat(self, dispatchers: Mapping[str, Member], round_trip_ns: int) -> None:
+        own = dispatchers[self._dispatcher]
+        of_server = {id: member for id, member in dispatchers.items() if member.server == own.server}
+        functions = set(own.claimable or ())
+        peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
+        self._index, self._peers = peers.index(self._dispatcher), len(peers)
+        self._is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
+        self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
+
+    def can_defer(self, kind: str) -> bool:
+        """Whether a receipt for this kind of notice is worth waiting for, and could arrive in time."""
+        return self._is_crowded and self._is_listening and self._wave_ns <= MAX_DELAY_NS.get(kind, 0)
+
+    def add(self, text: str, arrived_at: int) -> None:
+        self._is_listening = True
+        kind, _, arguments = text.partition(" ")
+        if kind == notices.HANDLED:
+            for id in arguments.split():
+                self._deferred.pop(id, None)
+                self._unanswered.pop(id, None)
+        elif self.can_defer(kind):
+            all_act_at = arrived_at + MAX_DELAY_NS[kind]
+            act_at = min(arrived_at + self._wave_of(text) * self._wave_ns, all_act_at)
+            self._deferred[self._next_id(text)] = _Deferred(text, act_at, all_act_at)
+        else:
+            self._urgent.append(text)
+
+    def _wave_of(self, text: str) -> int:
+        if self._peers <= MAX_EAGER_DISPATCHERS:
+            return 0
+        rank = (self._index - crc32(text.encode())) % self._peers
+        return rank.bit_length()
+
+    def _next_id(self, text: str) -> str:
+        """A task that is ready again repeats its notice, and a late receipt for the first must not drop the second."""
+        count = self._counts[text] = self._counts.pop(text, 0) + 1
+        if len(self._counts) > MAX_COUNTED_TEXTS:
+            self._counts.popitem(last=False)
+        return format(crc32(f"{count} {text}".encode()), "x")
+
+    def take(self, now: int, *, is_idle: bool) -> list[str]:
+        """Return the notices to act on now.
+
+        The deferred ones are taken all together, so that a claim never passes over an older or more urgent task. A
+        dispatcher that is not idle will query anyway, so it defers nothing and owes no receipt.
+        """
+        texts, self._urgent = self._urgent, []
+        if is_idle and now < self.due_at:
+            return texts
+        taken, self._deferred = self._deferred, {}
+        if is_idle:
+            self._unanswered = dict([*self._unanswered.items(), *taken.items()][-MAX_RECEIPT_NOTICES:])
+        return texts + [notice.text for notice in taken.values()]
+
+    def take_unanswered(self, now: int) -> dict[str, str]:
+        """Return the texts, by id, of the notices for which a receipt would still save others a query."""
+        unanswered, self._unanswered = self._unanswered, {}
+        return {id: notice.text for id, notice in unanswered.items() if now < notice.all_act_at}
