@@ -70,6 +70,16 @@ def test_slots_round_trip_with_their_functions(slots: dict[str, int]) -> None:
     assert {function: found.slots_for(function) for function in found.functions} == slots
 
 
+def test_capacities_never_make_a_record_too_large_for_older_releases() -> None:
+    published = set()
+    for count in range(200, 560, 20):
+        bare = replace(GOOD, functions=tuple(f"f{index}" for index in range(count)))
+        encoded = encode_instance(replace(bare, capacities=(100,) * count))
+        assert len(encoded) <= 4096
+        published.add(decode_instance(KEY, encoded).capacity_for("f1"))
+    assert published == {100, 0}
+
+
 def test_record_of_an_older_release_has_no_slots() -> None:
     found = decode_instance(KEY, changed())
     assert found is not None and found.slots is None and found.slots_for("f") == 0

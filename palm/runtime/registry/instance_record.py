@@ -44,7 +44,8 @@ class InstanceRecord:
         Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if those of older
         releases may.
         """
-        size, count = len(encode_instance(self._instance)), len(self._instance.functions)
+        required = replace(self._instance, capacities=())
+        size, count = len(encode_instance(required)), len(self._instance.functions)
         cause = f"the {count} function names of {self._instance.server} make its registry record {size} bytes long"
         if size + _GROWTH_BYTES > MAX_RECORD_BYTES:
             raise StartFailed(f"{cause}, and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names")

@@ -47,6 +47,14 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
     return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.reduces, traits.kind.maps)
 
 
+def published_capacities(functions: Mapping[str, Function], traits: Traits) -> tuple[int, ...]:
+    """Return the value of `Instance.capacities`."""
+    if traits.scatter is not None:  # its functions run parts, of which a message may have any number
+        return ()
+    capacities = [capacity_of(function, traits) for function in functions.values()]
+    return tuple(0 if capacity.rate else capacity.calls * (capacity.batch or 1) for capacity in capacities)
+
+
 def published_slots(
     functions: Mapping[str, Function], hooks: Mapping[str, Function], traits: Traits
 ) -> tuple[int, ...]:
