@@ -393,9 +393,9 @@ class Nights:
         warnings = [record.getMessage() for record in records if record.levelno >= logging.WARNING]
         about_lake = [text for text in warnings if str(self.lake.root) in text]
         if not job.replace:
-            finds_other_jobs = is_new and bool(before.keys() - self.foreign_paths)
-            count = sum("has files of another job" in text for text in about_lake)
-            assert job.continues or count == finds_other_jobs, warnings
+            finds_other_jobs = is_new and not job.continues and bool(before.keys() - self.foreign_paths)
+            assert sum("has files of another job" in text for text in about_lake) == finds_other_jobs, warnings
+            assert sum("replace=True" in text for text in about_lake) == (finds_other_jobs and not job.incremental)
         elif before and not after:
             assert about_lake, "a job has emptied the folder without a warning"
         elif is_new and any(self._is_beside_new_file(path, job) for path in self.foreign_paths):

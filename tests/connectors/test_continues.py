@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import pickle
-import shutil
 import zipfile
 from contextlib import closing
 from dataclasses import dataclass
@@ -242,13 +241,12 @@ def test_handover_takes_the_same_round_trips_for_any_number_of_files(letters, po
 def test_changed_job_is_advised_to_continue(jobs, direct):
     jobs.put("in/a.jsonl", 1)
     jobs.run("first", direct=direct)
-    shutil.rmtree(jobs.folder / "in")
     jobs.put("in/b.jsonl", 2)
     with pytest.raises(JobChanged, match=r"continues='first'.*a new job in a new folder") as raised:
         jobs.run("first", route="rows.double", direct=direct)
     assert "replace" not in str(raised.value)
     jobs.run("second", route="rows.double", continues="first", direct=direct)
-    assert jobs.column() == [1, 4]
+    assert jobs.column() == [1, 4] and not jobs.warnings()
 
 
 @both_kinds
