@@ -12,7 +12,7 @@ import pyarrow.dataset
 import pyarrow.parquet
 import pytest
 
-from palm import ConnectorError, Files, Merge, RegisteredServer
+from palm import Client, ConnectorError, Files, Merge, RegisteredServer
 from palm.connectors.files.sink import partition_listing
 from palm.connectors.files.sink.folder_layout import FolderLayout
 from palm.connectors.files.sink.type_conflicts import TypeCheck
@@ -124,6 +124,21 @@ def test_replaced_input_of_a_merge_is_reported(lake, caplog):
         lake.client.run("merge", Merge(sale=Files(f"{lake.root}/bronze", incremental=True)), "rows.ignore")
     [warning] = caplog.messages
     assert warning.startswith("job 'merge': the job 'second' has replaced")
+
+
+def test_real_processes_warn_with_a_journal_in_postgresql(letters, postgres_url, tmp_path, caplog):
+    def run(name, source, folder, *, replace=False):
+        sink = Files(tmp_path / folder / "{id}.jsonl", partition_by="day", replace=replace)
+        client.run(name, Files(tmp_path / source, incremental=not replace), "letters.echo", into=sink)
+
+    with Client(letters.endpoint, journal=postgres_url) as client:
+        for night in "ab":
+            (tmp_path / f"{night}.jsonl").write_text('{"day": 1, "amount": 5}\n')
+            if night == "b":
+                run("backfill", "*.jsonl", "bronze", replace=True)
+            run("nightly", "*.jsonl", "bronze")
+            run("silver", "bronze", "silver")
+    assert "which the job 'backfill' wrote" in caplog.text and "the job 'backfill' has replaced day=1" in caplog.text
 
 
 def test_retry_of_rows_that_a_backfill_has_loaded_is_reported(lake):
