@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import Any, Container
+from typing import Any
 
 from palm.payloads.arrow_size import check_expanded_size
 from palm.payloads.values import BadPayload, ValueCodec
@@ -81,7 +81,7 @@ def table_codec(kind: type) -> ValueCodec:
         if not is_table(type(value)):
             advice = f": {POLARS_ADVICE}" if is_polars(type(value)) else ""
             raise TypeError(f"expected a {kind.__name__}, got {type(value).__name__}{advice}")
-        return encode_table(value if isinstance(value, arrow.Table) else _to_table(arrow, value))
+        return encode_table(value if isinstance(value, arrow.Table) else _to_table(value))
 
     def decode(payload: bytes) -> Any:
         if payload.startswith(b"PAR1"):
@@ -155,65 +155,13 @@ def _is_subclass(kind: Any, module: str, name: str) -> bool:
     return isinstance(kind, type) and issubclass(kind, getattr(sys.modules.get(module), name, ()))
 
 
-def _to_table(arrow: Any, frame: Any) -> Any:
-    """Convert a pandas data frame to an Arrow table. Raises TypeError or ValueError if converting the table back would
-    not give an equal data frame.
-    """
-    try:
-        table = arrow.Table.from_pandas(frame, nthreads=1)
-        vectors = [index for index in range(len(frame.columns)) if _has_vectors(frame.iloc[:, index])]
-        restored = _to_frame(table, unconverted=vectors)
-    except (arrow.ArrowException, OverflowError) as error:
-        # Arrow's first argument quotes the value, and its second names the column.
-        reason = error.args[1] if len(error.args) > 1 else type(error).__name__
-        raise TypeError(
-            f"Arrow cannot represent this DataFrame: {reason}; convert it, or use the hint pyarrow.Table"
-        ) from None
-    if not restored.columns.equals(frame.columns) and len(frame.columns):
-        raise ValueError("Arrow would change the column names: make them all strings")
-    if not restored.index.equals(frame.index):
-        raise ValueError("Arrow would change the index: use reset_index()")
-    for index, name in enumerate(frame.columns):
-        before, after = frame.iloc[:, index], restored.iloc[:, index]
-        if not (index in vectors or after.equals(before) or _has_same_items(before, after)):
-            raise ValueError(
-                f"Arrow would change column {name!r}: give all of its values one type, or use the hint pyarrow.Table"
-            )
-    return table
+def _to_table(frame: Any) -> Any:
+    from palm.payloads.data_frames import to_table  # imports pandas
+
+    return to_table(frame)
 
 
-def _has_vectors(column: Any) -> bool:
-    """Whether the cells of a column are None or plain arrays of numbers with one type, which Arrow keeps."""
-    if column.dtype != object:
-        return False
-    cells = [cell for cell in column if cell is not None]
-    if set(map(type, cells)) != {sys.modules["numpy"].ndarray}:
-        return False
-    dtypes = {cell.dtype for cell in cells}
-    return len(dtypes) == 1 and dtypes.pop().kind in "biuf" and all(cell.ndim == 1 for cell in cells)
+def _to_frame(table: Any) -> Any:
+    from palm.payloads.data_frames import to_frame  # imports pandas
 
-
-def _has_same_items(before: Any, after: Any) -> bool:
-    """Whether two columns differ only in that one has arrays where the other has lists."""
-    numpy = sys.modules["numpy"]
-
-    def with_lists(value: Any) -> Any:
-        if isinstance(value, dict):
-            return {name: with_lists(item) for name, item in value.items()}
-        if type(value) is numpy.ndarray and value.dtype.kind == "M":
-            return list(import_module("pandas").DatetimeIndex(value))
-        return list(map(with_lists, value)) if type(value) in (list, numpy.ndarray) else value
-
-    return bool(before.dtype == after.dtype == object and list(map(with_lists, before)) == list(after))
-
-
-def _to_frame(table: Any, unconverted: Container[int] = ()) -> Any:
-    """Convert a table. The columns at the indexes `unconverted` keep pyarrow's own types, which is faster."""
-    frame = table.to_pandas(use_threads=False)
-    columns = (table.schema.pandas_metadata or {}).get("columns", [])[: len(frame.columns)]
-    for index, column in enumerate(columns):
-        # By default, lists become arrays, and integers mixed with None become floats.
-        if column["numpy_type"] == "object" and index not in unconverted:
-            values = import_module("pandas").Series(table.column(index).to_pylist(), frame.index, dtype=object)
-            frame.isetitem(index, values)
-    return frame
+    return to_frame(table)
