@@ -126,7 +126,9 @@ def test_only_a_chosen_chunk_of_a_wide_table_reaches_sixteen_megabytes(run, tmp_
 
 
 @pytest.mark.parametrize("direct", [False, True])
-def test_an_oversized_table_names_a_remedy_that_works(sim, tmp_path, direct):
+def test_an_oversized_table_names_a_remedy_that_works(sim, tmp_path, direct, monkeypatch):
+    monkeypatch.setattr("palm.runtime.user_code.results.outcomes.MAX_RESULTS_BYTES", 20_000)  # a direct job's limit
+
     class Limited(Tables):
         max_payload_bytes = 20_000
 

@@ -40,7 +40,7 @@ class RowMessages:
     ) -> None:
         self.job = JobId(split_header.job.client, split_header.job.incarnation, _FIRST_JOB + next(numbers))
         route = tuple(Stage(instance.name, function) for function in request.functions)
-        self._header = replace(split_header, job=self.job, route=route)
+        self._header = replace(split_header, job=self.job, route=route, is_direct=True)
         self._host = instance.host
         self._deadline_s = request.deadline_s
         self._numbers = numbers
