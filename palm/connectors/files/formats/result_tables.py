@@ -49,12 +49,18 @@ def tables_in(payloads: Sequence[bytes], *, are_own: bool = False) -> Iterator[A
 
 def lines_of(table: Any, format: Format) -> bytes:
     """Encode a table as JSON Lines, with the values that the rows of a Parquet source have. Raises ResultRejected if
-    JSON cannot hold one. CSV gets NaN and infinity as text.
+    JSON cannot hold one. CSV gets NaN and infinity as text, and both formats get periods as text.
     """
+    from palm.connectors.files.formats.periods import period_formatters  # imports pyarrow
+
+    formatters = period_formatters(table.schema)
     pieces = []
     for batch in table.to_batches(_LINES_ROWS):
         try:
             rows = json_rows(batch, spell_out_floats=format == "csv")
+            for name, format_periods in formatters.items():
+                for row in rows:
+                    row[name] = format_periods(row[name])
             pieces.append(lines := _encode_lines(rows))
             for row in rows if b"null" in lines else ():
                 check_finite(row, str)

@@ -13,6 +13,7 @@ from pyarrow import types
 
 from palm.connectors.files.formats.arrow_columns import completed, has_seconds, written_type
 from palm.connectors.files.formats.arrow_values import simplified
+from palm.connectors.files.formats.periods import frequency_of
 from palm.errors import ResultRejected
 
 Schema = Any
@@ -71,6 +72,11 @@ def cast_exactly(table: Any, schema: Schema) -> Any:
         column = table[field.name] if field.name in present else pyarrow.nulls(len(table))
         if column.null_count == len(column):
             column = pyarrow.nulls(len(column), field.type)
+        elif frequency_of(table.field(field.name)) != frequency_of(field):  # a cast would keep only their numbers
+            raise ResultRejected(
+                f"the column {field.name!r} must have periods of one frequency in all results, or in none: cast the "
+                "column to one type in the function"
+            )
         elif column.type != field.type:
             column = pyarrow.chunked_array([_cast_column(piece, field) for piece in column.chunks], field.type)
         columns.append(column)
