@@ -20,7 +20,7 @@ NAMES = (
     *("file_convert", "file_totals", "direct_one_file", "direct_keys", "direct_scale", "direct_slow"),
     *("direct_reads", "file_night", "file_partitions", "partition_memory"),
     *("bucket_jobs", "bucket_tables", "bucket_memory", "distant_tasks"),
-    *("table_wide", "table_vectors", "table_ordinary", "table_memory", "float_lists"),
+    *("table_wide", "table_vectors", "table_ordinary", "table_memory", "table_frames", "float_lists"),
     *("shared_server", "scale_out", "overload", "sick_worker", "affinity"),
     *("many_clients", "worker_costs", "large_cluster"),
     *("call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),

@@ -85,6 +85,8 @@ ROWS = {
     "table_ordinary_vectors": Row("table_ordinary", "The vectors without `direct`"),
     "table_memory_wide": Row("table_memory", "Ten times the wide rows, direct"),
     "table_memory_vectors": Row("table_memory", "Ten times the vectors, direct"),
+    "table_frames": Row("table_frames", "CPU time of a pandas function on a million wide rows, direct"),
+    "table_frames_large": Row("table_frames", "The same with `chunk=50_000`"),
     "float_lists": Row("float_lists", "Rows with a list of 384 floats to Parquet"),
     "float_lists_direct": Row("float_lists", "The same with `direct=True`"),
     "bucket_small_direct": Row("bucket_jobs", "250 small JSON Lines files in a bucket to Parquet, direct"),
