@@ -174,6 +174,8 @@ class Answer(Struct, kw_only=True):
     conclusions: Conclusions | None = None
     needed_survey: Survey | None = None
     """The survey without which the rest cannot be read."""
+    arrow_types: dict[str, bytes] = {}
+    """The worker's `JobTypes.arrow_types`, which the client needs when it retries a chunk."""
     findings: list[Finding] = []
     leading_failures: int = 0
     """How many of the failures came before the first message that was delivered, if there is one."""

@@ -147,6 +147,7 @@ class Commit:
                 results = list(chain.from_iterable(map(results_of, results)))
             shared.traits.types.add_results(results)
         self._types = shared.traits.types.dump()
+        self._arrow_types = shared.traits.types.arrow_types
         self._warnings = shared.traits.types.warnings.unsaved()
 
         # `write` sets these for `publish`.
@@ -172,6 +173,7 @@ class Commit:
             if progress.write is not None:
                 progress.write(tx)
         self._shared.traits.types.save(tx, self._id, self._types)
+        self._shared.traits.types.save_arrow_types(tx, self._id, self._arrow_types)
         save_warnings(tx, self._id, self._warnings)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
@@ -211,6 +213,7 @@ class Commit:
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
             claim.form, shared.traits.types.saved = self._form, self._types
+            shared.traits.types.saved_arrow_types = self._arrow_types
             shared.traits.types.warnings.mark_saved(self._warnings)
             claim.has_output |= self._has_output
             claim.replayed_request = self._replayed_request

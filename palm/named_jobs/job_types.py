@@ -40,6 +40,7 @@ from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
 _SOURCE_TYPES_KEY = (0, b"")
+_ARROW_TYPES_KEY = (0, b"arrow")
 _UNIFORM_TYPES = {
     "bool", "int64", "double", "decimal", "string", "date32", "time64", "uuid", "json", NAIVE_TIMESTAMP, UTC_TIMESTAMP,
     MIXED,
@@ -65,6 +66,9 @@ class JobTypes:
         source: The types that the source has reported, in this run or an earlier one.
         marked: The types of the columns that the functions' encoders have marked as bytes.
         saved: The JSON of `source` and `marked` that is in the journal.
+        arrow_types: The first type that each column has had in the source's tables, encoded for the Parquet sinks. This
+            dict is replaced and never changed, so other threads may read it.
+        saved_arrow_types: Those that are in the journal.
         has_pairs: Whether the results are the pairs of a map-reduce.
         warnings: The job's warnings about its data.
         frames: The differences from pandas that the source and the sinks have found.
@@ -74,6 +78,8 @@ class JobTypes:
         self.source: ColumnType = None
         self.marked: ColumnType = None
         self.saved = self.dump()
+        self.arrow_types: dict[str, bytes] = {}
+        self.saved_arrow_types = self.arrow_types
         self.has_pairs = False
         self.warnings = DataWarnings()
         self.frames = FrameWarnings()
@@ -100,6 +106,10 @@ class JobTypes:
     def add_source(self, columns: ColumnType) -> None:
         """Report the column types of rows that the source is about to return."""
         self.source = common_type(self.source, columns)
+
+    def add_arrow_types(self, found: dict[str, bytes]) -> None:
+        if not found.keys() <= self.arrow_types.keys():
+            self.arrow_types = found | self.arrow_types
 
     def add_values(self, values: Sequence[Any]) -> None:
         """Report the types of those of a source's records that are Python values."""
@@ -287,7 +297,10 @@ class JobTypes:
         return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
-        self.saved = StateTable(job, RecordKind.SOURCE_TYPES).get(tx, _SOURCE_TYPES_KEY) or self.saved
+        stored = StateTable(job, RecordKind.SOURCE_TYPES).load(tx, [_SOURCE_TYPES_KEY, _ARROW_TYPES_KEY])
+        if arrow_types := stored.get(_ARROW_TYPES_KEY):
+            self.arrow_types = self.saved_arrow_types = msgspec.msgpack.decode(arrow_types)
+        self.saved = stored.get(_SOURCE_TYPES_KEY) or self.saved
         self.source, self.marked = msgspec.json.decode(self.saved, type=SourceTypes)
 
     def add_dumped(self, dumped: bytes) -> None:
@@ -302,6 +315,12 @@ class JobTypes:
     def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
         if dumped != self.saved:
             StateTable(job, RecordKind.SOURCE_TYPES).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
+
+    def save_arrow_types(self, tx: Transaction, job: int, arrow_types: dict[str, bytes]) -> None:
+        if arrow_types is not self.saved_arrow_types:
+            StateTable(job, RecordKind.SOURCE_TYPES).save(
+                tx, [(*_ARROW_TYPES_KEY, msgspec.msgpack.encode(arrow_types))]
+            )
 
     def _columns_of(self, index: int) -> FunctionColumns | None:
         if index not in self._columns:

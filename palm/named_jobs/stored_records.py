@@ -24,7 +24,7 @@ class RecordKind(IntEnum):
     """The `stage` of a job's own records. Each comment gives `(window_end, key)`, and then the value."""
 
     SOURCE_TYPES = -100
-    """`(0, "")`: `SourceTypes`, as JSON."""
+    """`(0, "")`: `SourceTypes`, as JSON. `(0, "arrow")`: `JobTypes.arrow_types`."""
 
     ROW_ORDER = -101
     """`(checksum of the sink, hash of a row's key)`: a table's `ColumnWriters`, or a topic's newest rank and record."""

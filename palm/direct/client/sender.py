@@ -242,6 +242,7 @@ class SplitSender:
         if answer.ran_s and self._is_probing and answer.needed_survey is None:
             self._publisher.needs_schema = False  # even without results, or a strict filter would run on one worker
         self._traits.types.add_dumped(answer.types)
+        self._traits.types.add_arrow_types(answer.arrow_types)
         self._traits.types.frames.report(answer.findings)
         keys = self._plan.commit_answer(key, rest, answer)
         if not split.partitions:

@@ -209,7 +209,7 @@ class SinkFiles:
         else:
             tables, partitions = split_results(self._partitioner, output)
         if tables:
-            schema, tables = fit_tables(self._schema, tables)
+            schema, tables = fit_tables(self._schema, tables, self._types.arrow_types)
             self._add_tables(schema, tables, partitions)
 
     def _add_tables(self, schema: Any, tables: list[Any], partitions: list[Any]) -> None:

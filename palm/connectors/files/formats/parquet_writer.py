@@ -6,6 +6,7 @@ import io
 import logging
 import re
 import zlib
+from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
 
@@ -16,6 +17,7 @@ from palm.connectors.files.formats.arrow_columns import completed, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
+from palm.connectors.files.formats.empty_columns import is_provisional
 from palm.connectors.files.formats.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.formats.parquet import read_parquet
 from palm.connectors.files.formats.parquet_encodings import encoding_options
@@ -115,7 +117,7 @@ class FolderSchema:
         of a single file. Raises ResultRejected if the schema cannot hold a value unchanged.
         """
         stored = self.load()
-        schema, tables = fit_tables(stored, tables)
+        schema, tables = fit_tables(stored, tables, self._job.types.arrow_types if self._job.types else None)
         self._change(stored, schema, files)
         return tables
 
@@ -124,10 +126,16 @@ class FolderSchema:
         stored, own = self.load(), load_schema(serialized)
         schema = own if stored is None else extended(stored, own)
         written = written_schema(schema)
+        untyped = []
         for field in written_schema(own):
-            known = written.field(field.name)
-            if not (pyarrow.types.is_null(field.type) or field.type == known.type):
+            is_cast_by_merge = files is None and is_provisional(field)
+            if field.type == written.field(field.name).type or is_cast_by_merge:
+                continue
+            if not pyarrow.types.is_null(field.type):
                 return False
+            untyped.append(field.name)
+        if files is not None and self._has_table_results():
+            self._warn_of_differing_tables(untyped)
         schema = allowing_nulls_of(schema, own)
         self._change(stored, schema, files)
         return True
@@ -146,16 +154,31 @@ class FolderSchema:
         if stored is None or _has_gained_zone(stored, schema):
             files.rewrite_all(written)
         elif changed := [field.name for field in written if earlier.get(field.name) != field.type]:
+            self._warn_of_changed_columns(changed)
+
+    def _has_table_results(self) -> bool:
+        return self._job.types is not None and self._job.types.returns_tables()
+
+    def _warn_of_changed_columns(self, columns: list[str]) -> None:
+        if self._has_table_results():
+            self._warn_of_differing_tables(columns)
+        else:
             remedy = "declare the column in the function's return hint"
-            if self._job.types and self._job.types.returns_tables():
-                remedy = "always return a pyarrow.Table that has the column, with a type"
-            logging.getLogger("palm.client").warning(
-                "the earlier files of %s lack the column %s or its type: read the folder with an option that merges "
-                "schemas, such as DuckDB's union_by_name, or %s",
-                self._url,
-                " and ".join(map(repr, changed)),
-                remedy,
-            )
+            logging.getLogger("palm.client").warning("%s", self._describe_difference(remedy, columns))
+
+    def _warn_of_differing_tables(self, columns: list[str]) -> None:
+        remedy = (
+            "always return a pyarrow.Table that has the column, with a type "
+            "(after Table.from_pandas, call replace_schema_metadata())"
+        )
+        describe = partial(self._describe_difference, remedy)
+        self._job.warnings.warn_of_all(f"differing files of {self._url}", columns, describe)
+
+    def _describe_difference(self, remedy: str, columns: list[str]) -> str:
+        return (
+            f"the earlier files of {self._url} lack the column {' and '.join(map(repr, columns))} or its type: read "
+            f"the folder with an option that merges schemas, such as DuckDB's union_by_name, or {remedy}"
+        )
 
     def load_serialized(self) -> bytes | None:
         with self._job.journal.transaction(read_only=True) as tx:

@@ -5,7 +5,7 @@ Import this module only after `import_pyarrow` has succeeded.
 
 from __future__ import annotations
 
-from typing import Any, Iterable
+from typing import Any, Iterable, Mapping
 
 import pyarrow.compute
 import pyarrow.parquet
@@ -13,6 +13,7 @@ from pyarrow import types
 
 from palm.connectors.files.formats.arrow_columns import completed, has_seconds, written_type
 from palm.connectors.files.formats.arrow_values import simplified
+from palm.connectors.files.formats.empty_columns import as_written, is_provisional, with_provisional_type
 from palm.connectors.files.formats.periods import frequency_of
 from palm.errors import ResultRejected
 
@@ -22,10 +23,13 @@ _EXACT_INTEGERS = {pyarrow.float16(): 2**11, pyarrow.float32(): 2**24, pyarrow.f
 """For each float, the number from which it may be a rounded integer."""
 
 
-def fit_tables(stored: Schema | None, tables: list[Any]) -> tuple[Schema, list[Any]]:
+def fit_tables(
+    stored: Schema | None, tables: list[Any], source_types: Mapping[str, bytes] | None = None
+) -> tuple[Schema, list[Any]]:
     """Return the sink's schema with the new columns of these tables, and the tables as they are to be written.
 
-    Raises ResultRejected if a value would change, or Parquet has no type for a column.
+    `source_types` is `JobTypes.arrow_types`. Raises ResultRejected if a value would change, or Parquet has no type for
+    a column.
     """
     schema = stored
     for table in tables:
@@ -33,7 +37,10 @@ def fit_tables(stored: Schema | None, tables: list[Any]) -> tuple[Schema, list[A
     schema = _allowing_nulls(schema, tables)
     if stored is None or schema != stored:
         _check_writable(schema)
-    written = written_schema(schema) if has_seconds(schema) else schema
+        for index in range(len(stored or ()), len(schema)):
+            schema = schema.set(index, with_provisional_type(schema[index], source_types or {}))
+    differs_in_files = has_seconds(schema) or any(map(is_provisional, schema))
+    written = written_schema(schema) if differs_in_files else schema
     return schema, [cast_exactly(table, written) for table in tables]
 
 
@@ -44,6 +51,8 @@ def extended(schema: Schema, other: Schema) -> Schema:
     for field in other:
         if (index := schema.get_field_index(field.name)) < 0:
             schema = schema.append(field.with_nullable(True))
+        elif types.is_null(field.type):  # a provisional type stays that of the earlier files
+            continue
         elif types.is_null(known := schema[index].type):
             schema = schema.set(index, field.with_nullable(True))
         else:
@@ -58,7 +67,7 @@ def allowing_nulls_of(schema: Schema, other: Schema) -> Schema:
 
 
 def written_schema(schema: Schema) -> Schema:
-    return pyarrow.schema(field.with_type(written_type(field.type)) for field in schema)
+    return pyarrow.schema(as_written(field.with_type(written_type(field.type))) for field in schema)
 
 
 def cast_exactly(table: Any, schema: Schema) -> Any:

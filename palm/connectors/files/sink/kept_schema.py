@@ -14,6 +14,7 @@ from typing import Callable, Sequence
 
 import pyarrow.parquet
 
+from palm.connectors.files.formats.empty_columns import as_written, unsettled
 from palm.connectors.files.formats.parquet_writer import write_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended
 from palm.connectors.files.storage.concurrency import for_each
@@ -48,7 +49,8 @@ def match_kept_schema(
     old_types = _types_of(old)
     changed: dict[str, None] = {}
     for name, schema in zip(staged, schemas, strict=True):
-        shared = pyarrow.schema(field.with_nullable(True) for field in extended(old, schema))
+        fields = extended(unsettled(old), unsettled(schema))
+        shared = pyarrow.schema(as_written(field).with_nullable(True) for field in fields)
         if _types_of(shared) != _types_of(schema):
             new_schemas[name] = shared
         changed |= {field.name: None for field in shared if old_types.get(field.name) != field.type}

@@ -200,6 +200,8 @@ def _find_unfit_rows(records: _RecordsByLine, file: str, columns: Mapping[str, C
 
 
 def _for_parameter(table: Any, types: JobTypes) -> Any:
+    from palm.connectors.files.formats.empty_columns import encode_new_types
     from palm.connectors.files.source.table_chunks import for_arrow, for_pandas  # imports pyarrow
 
+    types.add_arrow_types(encode_new_types(table, types.arrow_types))
     return for_pandas(table) if types.parameter() == "pandas" else for_arrow(table)

@@ -1,0 +1,84 @@
+"""Gives a column without values a provisional type in Parquet: that of the source's column with the same name.
+
+Readers convert every file of a folder to the schema of the first, which fails if that has the null type. A sink's own
+schema still has the null type, so that the first values settle the column, and notes the provisional type in the
+field's metadata. Import this module only after `import_pyarrow` has succeeded.
+"""
+
+from __future__ import annotations
+
+import io
+from base64 import b64decode, b64encode
+from typing import Any, Container, Mapping
+
+import pyarrow.parquet
+
+from palm.connectors.files.formats.arrow_columns import (
+    ArrowField,
+    ArrowType,
+    with_milliseconds,
+    with_wide_decimals,
+    with_wide_indexes,
+)
+
+_PROVISIONAL = b"palm:provisional"
+"""The metadata key for the encoded type. A file keeps it, so that a replacement knows that the type is not binding."""
+
+
+def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
+    """Return the types of those columns of a source's chunk that have one, and are not `known`."""
+    fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in known]
+    return {field.name: _encode(field.type) for field in fields if not pyarrow.types.is_null(field.type)}
+
+
+def with_provisional_type(field: ArrowField, source_types: Mapping[str, bytes]) -> ArrowField:
+    """Return the field for a column that is new in a sink's schema."""
+    if not pyarrow.types.is_null(field.type) or field.name not in source_types:
+        return field
+    arrow_type = _type_in_results(_decode(source_types[field.name]))
+    if not _can_hold_nulls(arrow_type):
+        return field
+    return field.with_metadata({_PROVISIONAL: _encode(arrow_type)})
+
+
+def is_provisional(field: ArrowField) -> bool:
+    return _PROVISIONAL in (field.metadata or {})
+
+
+def as_written(field: ArrowField) -> ArrowField:
+    """Return the form that a field of a sink's schema has in a file."""
+    if not is_provisional(field):
+        return field
+    if pyarrow.types.is_null(field.type):
+        return field.with_type(_decode(field.metadata[_PROVISIONAL]))
+    return field.remove_metadata()  # the function has passed on the note of an input file
+
+
+def unsettled(schema: Any) -> Any:
+    """Reverse `as_written` for the schema of a file."""
+    return pyarrow.schema(field.with_type(pyarrow.null()) if is_provisional(field) else field for field in schema)
+
+
+def _type_in_results(source_type: ArrowType) -> ArrowType:
+    """Make the changes that the column's later values undergo in a data frame."""
+    if pyarrow.types.is_fixed_size_list(source_type) or pyarrow.types.is_large_list(source_type):
+        source_type = pyarrow.list_(source_type.value_type)
+    return with_milliseconds(with_wide_decimals(with_wide_indexes(source_type)))
+
+
+def _can_hold_nulls(arrow_type: ArrowType) -> bool:
+    """pyarrow cannot write or read the nulls of some nested types, depending on its version."""
+    try:
+        pyarrow.parquet.write_table(pyarrow.table({"x": pyarrow.nulls(1, arrow_type)}), file := io.BytesIO())
+        pyarrow.parquet.ParquetFile(pyarrow.BufferReader(file.getvalue()), pre_buffer=False).read(use_threads=False)
+    except (pyarrow.ArrowException, OSError):
+        return False
+    return True
+
+
+def _encode(arrow_type: ArrowType) -> bytes:
+    return b64encode(pyarrow.schema({"": arrow_type}).serialize())  # some readers accept only text as metadata
+
+
+def _decode(encoded: bytes) -> ArrowType:
+    return pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(encoded)))[0].type

@@ -1,0 +1,129 @@
+"""A column without values is written with the source's type, and settles nothing."""
+
+from __future__ import annotations
+
+from datetime import date, time
+from decimal import Decimal
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import duckdb
+import pandas
+import pyarrow as pa
+import pyarrow.dataset
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import strategies as st
+
+from palm import Client, Files
+from palm.testing import Simulation
+from tests.connectors.table_servers import Tables
+from tests.support.examples import scaled
+
+FULL = pa.table(
+    {
+        "tip": [1.5], "float32": pa.array([0.5], "float32"), "count": [1], "flag": [True], "text": ["a"],
+        "bytes": [b"a"], "day": [date(2026, 1, 2)], "time": [time(1)], "price": [Decimal("1.50")], "tags": [["a"]],
+        "struct": [{"a": 0.5}], "at": pa.array([1], pa.timestamp("us", "UTC")),
+    }
+)  # fmt: skip
+EMPTY = pa.Table.from_pylist([{}], FULL.schema)
+HIVE = pyarrow.dataset.partitioning(pa.schema({"id": pa.int64()}), flavor="hive")
+both_kinds = pytest.mark.parametrize("direct", [False, True])
+
+
+class Tips(Tables):
+    def labelled(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame[["id"]].assign(tip=[None if tip != tip else "small" for tip in frame["tip"]])
+
+    def doubled(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame.assign(twice=2 * frame["tip"])
+
+    def doubled_in_arrow(self, frame: pandas.DataFrame) -> pa.Table:
+        return pa.Table.from_pandas(self.doubled(frame)).replace_schema_metadata()
+
+
+def start(sim: Simulation, folder: Path) -> Client:
+    sim.serve(Tips, name="tips", instances=2, allow_files=[folder])
+    return sim.client()
+
+
+def run_nights(client: Client, folder: Path, nights: Any, route: Any, sink: Files, direct: bool) -> None:
+    """Each night adds a file for each of its tables, and runs the job."""
+    for night, tables in enumerate(nights):
+        for id, table in enumerate(tables, 10 * night):
+            pq.write_table(table.append_column("id", [[id]]), folder / f"{id:02}.parquet")
+        source = Files(folder / "*.parquet", incremental=len(nights) > 1)
+        assert list(client.run("job", source, route, into=sink, direct=direct).failures()) == []
+
+
+def warnings_in(caplog: Any) -> list[str]:
+    return [message for message in caplog.messages if "lack the column" in message]
+
+
+@both_kinds
+@settings(max_examples=scaled(6), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@given(
+    nights=st.lists(st.lists(st.sampled_from([EMPTY, FULL]), min_size=1, max_size=2), min_size=1, max_size=3),
+    stages=st.integers(1, 2),
+    options=st.sampled_from([{}, {"partition_by": "id"}, {"partition_by": "id", "replace": True}]),
+)
+@example(nights=[[EMPTY], [FULL]], stages=1, options={})
+def test_all_files_have_one_schema_wherever_the_values_begin(caplog, direct, nights, stages, options) -> None:
+    caplog.clear()
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        with Simulation(seed=1) as sim:
+            sink = Files(folder / "out/{id}.parquet", **options)
+            run_nights(start(sim, folder), folder, nights, ["tips.frame"] * stages, sink, direct)
+        first, *others = [pq.read_schema(file).types for file in folder.glob("out/**/*.parquet")]
+        rows = pq.read_table(folder / "out", partitioning=HIVE).sort_by("id").drop_columns("id").to_pylist()
+    assert pa.null() not in first and all(types == first for types in others)
+    assert rows == [table.to_pylist()[0] for tables in nights for table in tables]
+    assert warnings_in(caplog) == []
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    ("nights", "name", "options"),
+    [
+        ([[EMPTY, FULL]], "all", {}),
+        ([[EMPTY, FULL]], "{id}", {}),
+        ([[EMPTY], [FULL]], "{id}", {}),
+        ([[EMPTY], [FULL]], "{id}", {"partition_by": "id", "replace": True}),
+    ],
+)
+def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypatch, direct, nights, name, options):
+    monkeypatch.setattr("palm.direct.worker.outputs.BATCH_ROWS", 1)
+    sink = Files(tmp_path / f"out/{name}.parquet", **options)
+    run_nights(start(sim, tmp_path), tmp_path, nights, "tips.labelled", sink, direct)
+    files = list(map(str, tmp_path.glob("out/**/*.parquet")))
+    types = {pq.read_schema(file).field("tip").type for file in files}
+    assert bool(warnings_in(caplog)) == (len(types) > 1)
+    assert duckdb.read_parquet(files, union_by_name=True).order("tip NULLS FIRST")["tip"].fetchall() == [
+        (None,),
+        ("small",),
+    ]
+
+
+@both_kinds
+def test_a_retry_knows_the_type_without_reading_the_source(sim, tmp_path, monkeypatch, direct) -> None:
+    pq.write_table(EMPTY.append_column("id", [[0]]), tmp_path / "in.parquet")
+    client = start(sim, tmp_path)
+    for refused in 0, -1:
+        monkeypatch.setattr(Tables, "refused", refused)
+        source, sink = Files(tmp_path / "in.parquet"), Files(tmp_path / "out/{id}.parquet")
+        client.run("job", source, ["tips.picky", "tips.frame"], into=sink, direct=direct)
+        client.named_jobs.retry("job")
+    assert pq.read_table(tmp_path / "out")["tip"].type == pa.float64()
+
+
+@pytest.mark.parametrize(("function", "warnings"), [("doubled", 1), ("doubled_in_arrow", 0)])
+def test_a_direct_job_warns_of_a_new_column_that_starts_empty(sim, tmp_path, caplog, monkeypatch, function, warnings):
+    monkeypatch.setattr("palm.direct.worker.outputs.BATCH_ROWS", 1)
+    pq.write_table(pa.concat_tables([EMPTY, FULL]), tmp_path / "in.parquet")
+    source, sink = Files(tmp_path / "in.parquet", chunk=1), Files(tmp_path / "out/{id}.parquet")
+    start(sim, tmp_path).run("job", source, f"tips.{function}", into=sink, direct=True)
+    assert ["'twice'" in warning for warning in warnings_in(caplog)] == [True] * warnings
