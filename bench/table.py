@@ -129,6 +129,8 @@ ROWS = {
     "scale_out": Row("scale_out", "Three workers join a running batch"),
     "overload": Row("overload", "100 calls/s to a worker that can answer 50"),
     "sick_worker": Row("sick_worker", "One broken worker of three, with two retries"),
+    "many_clients_p50": Row("many_clients", "Median latency of a 0.2 s function at 70% load"),
+    "many_clients_p99": Row("many_clients", "The p99 latency of the same calls"),
 }
 
 HEADLINES = {
