@@ -63,7 +63,7 @@
     const isName = words.length <= 2; // such as "palm why"
     const sections = rank(new Set(termsOf((isName ? words : keywords).join(" "))));
     if (sections.length === 0) return pages;
-    const isExact = (section) => section.heading.toLowerCase() === query.trim().toLowerCase();
+    const isExact = ({ heading }) => heading.replace(" (class)", "").toLowerCase() === query.trim().toLowerCase();
     const isEntry = (section) => isExact(section) && !BACKGROUND_PAGES.test(section.page);
     sections.sort((one, other) => isEntry(other) - isEntry(one));
     return sections.slice(0, MAX_RESULTS).map(asResult).reverse(); // Sphinx shows the last result first

@@ -161,7 +161,8 @@ def crash_at_each_step(process: Process, root: object, is_partitioned: bool, is_
         for action in write, job.finish:
             if job.is_killed_in(action, steps):
                 was_killed = True
-                # Limit in docs/nightly-jobs.md: "Between those two steps, readers see both versions."
+                # Limit in docs/reference/file-jobs.md: "Readers can see both versions in between, and after a crash
+                # until the next run."
                 assert folder.rows() >= old.keys() or folder.rows() >= kept | job.rows.keys()
                 job.open()
                 action()
@@ -258,8 +259,7 @@ def overlap_jobs(process: Process, folder: Folder, rng: Random) -> None:
     assert folder.rows() - (deletable & half_moved) == written.keys() - deletable
     assert {written[number] for number in folder.rows()} == set(written.values()), "a day has lost every output"
     if not folder.is_partitioned and sum(not folder.rows().isdisjoint(job.rows) for job in jobs) > 1:
-        # Limit in docs/nightly-jobs.md: "Two jobs that replace a folder at the same time may therefore leave both
-        # outputs."
+        # Limit in docs/reference/file-jobs.md: "Two jobs that replace a folder at once may leave both outputs."
         reach("both outputs stay")
 
 
@@ -317,7 +317,8 @@ def test_each_request_of_a_replacement_on_s3_fails_in_turn(s3, client: Client) -
         rows = [{"day": "a/b", "n": 4}, {"day": "[2]", "n": 5}]
         with suppress(ConnectorError):
             load("new", folder, rows)
-        # Limit in docs/nightly-jobs.md: "Between those two steps, readers see both versions."
+        # Limit in docs/reference/file-jobs.md: "Readers can see both versions in between, and after a crash until the
+        # next run."
         assert rows_in(folder) >= old or rows_in(folder) >= new
         s3.refusal = lambda request: None
         load("new", folder, rows)
