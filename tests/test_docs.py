@@ -141,8 +141,11 @@ def expected_values(text: str) -> dict[int, object]:
 
 
 @pytest.mark.parametrize("name", RUN)
-def test_examples_return_the_values_in_their_comments(name: str) -> None:
+def test_examples_return_the_values_in_their_comments(name: str, caplog: pytest.LogCaptureFixture) -> None:
     run_examples(name, blocks(ROOT / "docs" / f"{name}.md", "python"))
+    warnings = [record.getMessage() for record in caplog.records if record.name == "palm.client.data"]
+    announced = 1 if name == "nightly-jobs" else 0  # in the middle of its correction in two layers
+    assert len(warnings) == announced, warnings
 
 
 def run_examples(name: str, texts: list[str]) -> None:
