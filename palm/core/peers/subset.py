@@ -207,8 +207,8 @@ class Subset:
         return not self.is_exhausted and len(self.members) < len(self._sorted_peers)
 
     def _failing(self, links: list[Link]) -> list[Link]:
-        name = self._function
-        return [link for link in links if link.destination.health_by_function[name].failures and link.is_failing(name)]
+        """Return the instances on which the function has failed so often that the load balancer may stop using them."""
+        return [link for link in links if link.destination.health_by_function[self._function].is_suspect]
 
     def _blocked(self, links: list[Link]) -> list[Link]:
         name = self._function

@@ -49,6 +49,7 @@ class Health:
     __slots__ = (
         "failures",
         "has_succeeded",
+        "is_suspect",
         "first_failed_at",
         "failed_at",
         "is_confirmed",
@@ -63,6 +64,10 @@ class Health:
         self.failures = 0
         """The number of failures since the last success."""
         self.has_succeeded = False
+        self.is_suspect = False
+        """Whether the instance has failed often enough to be a candidate for ejection from load balancing. A candidate
+        is ejected only if another instance fails less often.
+        """
         self.first_failed_at = self.failed_at = 0
         """The times of the first and the latest of the `failures`."""
         self.is_confirmed: bool | None = None
@@ -99,18 +104,13 @@ class Health:
                 self.first_failed_at = now
             self.failures += failed
             self.failed_at, self.is_confirmed = now, None
+        self.is_suspect = self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
 
     def forget_if_old(self, now: int) -> None:
         if now - self.failed_at >= FORGET_AFTER_NS:
             self.failures = self._probes = 0
+            self.is_suspect = False
             self._recent_failures, self._last_probe = 0.0, None
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether the instance has failed often enough to be a candidate for ejection from load balancing. A candidate
-        is ejected only if another instance fails less often.
-        """
-        return self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
 
     def is_outlier(self, others: Iterable[Health]) -> bool:
         """Whether this instance should be ejected from load balancing because it fails much more often than at least
@@ -118,11 +118,13 @@ class Health:
 
         An instance that has not returned any result yet counts as healthy, because it may only be slow.
         """
-        return self.is_suspect and any(
-            not other.failures
-            and (other._recent_failures / (other._recent_results or 1)) ** self.failures < MAX_FALSE_POSITIVE_RATE
-            for other in others
-        )
+        if not self.is_suspect:
+            return False
+        for other in others:
+            failure_rate = other._recent_failures / (other._recent_results or 1)
+            if not other.failures and failure_rate**self.failures < MAX_FALSE_POSITIVE_RATE:
+                return True
+        return False
 
     def start_probe(self, now: int, finished: int) -> bool:
         """Return whether an instance that was ejected from load balancing may get one probe message now, and if so,
