@@ -171,7 +171,10 @@ def _lock_finished(tx: Transaction, namespace: str, name: str) -> JobInfo:
         known = [known for (known,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [namespace])]
         raise _refusal(name, f"the journal has no job of that name{did_you_mean(name, known)}")
     if not is_locked:
-        raise _refusal(name, "it has not finished: let it finish, or run it to its end with its own settings")
+        remedy = "run it to its end with its own settings"
+        if not job.ledger.sent:  # a misspelt route, for example, with which it could never finish
+            remedy = f"correct its settings under the name {name!r}, which is possible until it has read a row"
+        raise _refusal(name, f"it has not finished: let it finish, or {remedy}")
     return job
 
 

@@ -188,6 +188,18 @@ def test_job_that_has_sent_nothing_keeps_the_files_when_it_is_corrected(jobs, di
     assert jobs.column() == [1, 2]
 
 
+def test_successor_that_cannot_finish_is_advised_to_be_corrected(jobs):
+    jobs.put("in/a.jsonl", 1)
+    jobs.run("first")
+    jobs.put("in/b.jsonl", 2)
+    with pytest.raises(NoSuchFunction):
+        jobs.run("second", route="rows.typo", continues="first")
+    with pytest.raises(BadRequest, match="correct its settings under the name 'second'"):
+        jobs.run("third", continues="second")
+    jobs.run("second", continues="first")
+    assert jobs.column() == [1, 2]
+
+
 def test_earlier_job_can_be_continued_again_once_its_successor_is_deleted(jobs):
     jobs.put("in/a.jsonl", 1)
     jobs.run("first")
