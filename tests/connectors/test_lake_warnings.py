@@ -84,6 +84,15 @@ def test_files_of_a_continued_job_get_no_warning_even_after_its_deletion(lake):
     assert not lake.run_nightly("third", continues="second")
 
 
+@pytest.mark.parametrize("replace", [False, True])
+def test_successor_reports_a_third_job_unless_it_was_a_correction(lake, replace):
+    lake.run_nightly()
+    lake.run("third", "in/*.csv", replace=replace)
+    lake.upload("in/b.csv", [(1, 7)])
+    warnings = lake.run_nightly("second", continues="nightly")
+    assert ["has files of another job" in warning for warning in warnings] == ([] if replace else [True])
+
+
 def test_incremental_job_is_not_advised_to_replace(lake):
     lake.run_nightly()
     [warning] = lake.run_nightly("second")
@@ -99,6 +108,27 @@ def test_inputs_that_were_only_removed_get_no_warning(lake):
     lake.remove("bronze/")
     lake.upload("in/b.csv", [(1, 7)])
     assert lake.run_nightly() + lake.run_silver() == []
+
+
+def test_archived_exports_of_daily_jobs_get_one_conditional_warning(lake):
+    lake.partition_by, warnings = None, []
+    for night in range(3):
+        lake.run(f"export-{night}", "in/*.csv")
+        warnings += lake.run_silver()
+        lake.remove("bronze/")
+    [warning] = warnings
+    assert "If they were only archived" in warning
+
+
+def test_each_day_that_is_deleted_and_loaded_again_is_reported(lake):
+    lake.run_nightly()
+    lake.run_silver()
+    for day in 1, 2:
+        lake.remove(f"bronze/day={day}/")
+        lake.upload("fix/day.csv", [(day, 9)])
+        lake.run(f"fix-{day}", "fix/day.csv")
+        [warning] = lake.run_silver()
+        assert f"day={day} in {lake.root}/bronze" in warning
 
 
 @in_a_bucket

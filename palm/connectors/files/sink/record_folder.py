@@ -7,10 +7,12 @@ import logging
 import os
 from contextlib import suppress
 from functools import cache
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.job_files import OLD_FILES_KEY
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.sink.backfills import BackfillCheck
 from palm.connectors.files.sink.folder_layout import FolderLayout
@@ -271,11 +273,18 @@ class RecordFolder:
     def _warn_of_other_jobs(self) -> None:
         if self._state.get(_HAS_LOOKED) is not None:
             return
-        # A job that continues another in the same folder expects to find corrections, like a later run of that job.
-        earlier = self._job.earlier_tokens
-        if not earlier or earlier.isdisjoint(self._state.find_other_jobs(_HAS_LOOKED)):
+        if not self._expects_only_corrections():
             self._report_other_job()
         self._state.save({_HAS_LOOKED: b"1"})
+
+    def _expects_only_corrections(self) -> bool:
+        """Whether the job continues another in this folder, and all other jobs since that one had `replace=True`."""
+        earlier = self._job.earlier_tokens
+        if not earlier:
+            return False
+        writers = self._state.find_other_jobs(_HAS_LOOKED)
+        since_earlier = set(dropwhile(lambda token: token not in earlier, writers))
+        return bool(since_earlier) and since_earlier <= earlier.union(self._state.find_other_jobs(OLD_FILES_KEY))
 
     def _report_other_job(self) -> None:
         layout = self._layout

@@ -33,15 +33,16 @@ class SinkState:
             )
         return dict(rows)
 
-    def find_other_jobs(self, key: bytes, *, active_since: float = 0) -> set[str]:
-        """Return the tokens of the other jobs that have this record for the same path, and have run since that time."""
+    def find_other_jobs(self, key: bytes, *, active_since: float = 0) -> list[str]:
+        """Return the tokens of other jobs that have this record for this path and have run since then, oldest first."""
         with self._job.journal.transaction(read_only=True) as tx:
             rows = tx.execute(
                 "SELECT token FROM palm_jobs WHERE id <> ? AND updated_at >= ? AND EXISTS (SELECT 1 FROM "
-                "palm_stream_states WHERE job = palm_jobs.id AND stage = ? AND window_end = ? AND key = ?)",
+                "palm_stream_states WHERE job = palm_jobs.id AND stage = ? AND window_end = ? AND key = ?) "
+                "ORDER BY id",
                 [self._job.id, active_since, RecordKind.FOLDER, self._sink, key],
             )
-        return {token for (token,) in rows}
+        return [token for (token,) in rows]
 
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""

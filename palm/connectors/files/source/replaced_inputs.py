@@ -18,6 +18,10 @@ from palm.named_jobs.data_warnings import DataWarnings
 from palm.ports.journal import Transaction
 
 _LAST_FILE_ID = re.compile(f".*{FILE_ID}", re.DOTALL)
+_CONSEQUENCE = (
+    "this job's output gets both versions of the rows: after this run, replace the affected output in a separate job "
+    "(see docs/nightly-jobs.md#correcting-a-day-in-two-layers)"
+)
 
 
 def warn_of_replaced_inputs(
@@ -46,13 +50,26 @@ def warn_of_replaced_inputs(
 
     folder = location.url.removesuffix(location.pattern).rstrip("/")
     for token, partitions in replaced.items():
-        warnings.warn(
-            "replaced input",
-            token,
-            f"{describe_writer(writers.get(token))} has replaced {describe_partitions(folder, partitions)} after this "
-            "job had read the old files, so this job's output gets both versions of the rows: after this run, replace "
-            "the affected output in a separate job (see docs/nightly-jobs.md#correcting-a-day-in-two-layers)",
-        )
+        writer = writers.get(token)
+        if writer is None or writer.replaces:
+            warnings.warn("replaced input", token, _describe_replaced(writer, folder, partitions))
+        else:  # once for each partition, because an inbox that is archived may get a new job's files every night
+            warnings.warn_of_all(f"removed input {folder}", partitions, partial(_describe_removed, writer, folder))
+
+
+def _describe_replaced(writer: Writer | None, folder: str, partitions: list[str]) -> str:
+    return (
+        f"{describe_writer(writer)} has replaced {describe_partitions(folder, partitions)} after this job had read the "
+        f"old files, so {_CONSEQUENCE}"
+    )
+
+
+def _describe_removed(writer: Writer, folder: str, partitions: list[str]) -> str:
+    return (
+        f"{describe_writer(writer)} has written to {describe_partitions(folder, partitions)}, and the files that this "
+        "job had read there are gone. If they were only archived, ignore this. If the new files have replaced them, "
+        f"{_CONSEQUENCE}"
+    )
 
 
 def _group_by_path(names: Iterable[str]) -> dict[str, dict[str, str]]:
