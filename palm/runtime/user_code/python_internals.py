@@ -22,7 +22,7 @@ Waking a task:
 Clean-up code:
     An abandoned generator may still make calls in a `finally` block. If no exception is in flight, only the frames and
     their bytecode show that. With other opcodes, no block is recognized, and such a call raises `JobCancelled` like
-    any other. `sys._getframe` is not wrapped, because PALM requires it elsewhere too.
+    any other. The functions that read frames and bytecode are not wrapped, so an error in one fails the call.
 """
 
 from __future__ import annotations
