@@ -30,6 +30,8 @@ class Load:
     failure_rate: float = 0.0
     killed_share: float = 0.0
     """The share of the workers that crash after `mean_s`."""
+    drained_count: int = 0
+    """How many workers stop gracefully, one every `mean_s`, as in a deploy."""
 
 
 class Fleet(World):
@@ -47,6 +49,8 @@ class Fleet(World):
         self.client = JobClient(self, round(load.window_per_worker * workers) if load.window_per_worker else WINDOW)
         for worker in self.workers[: round(load.killed_share * workers)]:
             self.at(self.now + round(load.mean_s * NS), self.inject, "crash", worker, 0)
+        for turn, worker in enumerate(self.workers[: load.drained_count], start=1):
+            self.at(self.now + round(turn * load.mean_s * NS), self.inject, "drain", worker, 0)
 
     def finish_job(self) -> None:
         self.run(600 * NS, until=lambda: self.client.has_ended)

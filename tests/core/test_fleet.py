@@ -27,6 +27,7 @@ LOADS = {
     "backlog": Load(3, 1),
     "overdue": Load(1, 4),
     "overdue backlog": Load(3, 3),
+    "overdue during a deploy": Load(3, 3, drained_count=2),
     "small window": Load(2, 1, window_per_worker=0.5),
     "coroutines": Load(4, 1, slots=0),
     "at most once": Load(3, 1, at_most_once=True),
