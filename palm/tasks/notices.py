@@ -23,6 +23,9 @@ CANCELLED = "cancelled"
 HANDLED = "handled"
 """`handled ID...`: a receipt, which says that no work is left of the notices with these ids. See `Inbox`."""
 
+RETURNED = "returned"
+"""A dispatcher has given back tasks that it could not start, so the others must stop deferring their notices."""
+
 FIRE = "fire"
 """`fire TIME SCHEDULES`: the dispatcher's timer for this Unix time is due. It is never sent, but can get a receipt from
 a dispatcher that declares the same schedules, of which `SCHEDULES` is a checksum.

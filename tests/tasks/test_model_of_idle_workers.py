@@ -39,6 +39,10 @@ class Fleet:
                 STARTED.setdefault(name, sim.now)
                 time.sleep(seconds)
 
+            @palm.function(rate="1000/s")
+            def mail(self, name: str) -> None:
+                STARTED[name] = sim.now
+
         self.sim = sim
         self.client = sim.client()
         if is_django:
@@ -152,6 +156,17 @@ def test_task_starts_at_once_if_workers_are_few_or_all_idle(workers: int, busy: 
             task, enqueued_at = fleet.add(name), fleet.sim.now
             task.result()
             assert STARTED[name] - enqueued_at < 0.04
+
+
+def test_free_worker_gets_the_task_that_a_busy_one_has_claimed_and_returned() -> None:
+    """A function with a rate has a slot of its own, but still waits for the main thread."""
+    with idle_fleet(5) as fleet:
+        fleet.client.enqueue_many("work.nap", [("busy", 60)] * 2)
+        fleet.sim.run(1)
+        for name in map(str, range(30)):
+            fleet.client.enqueue("work.mail", name)
+            fleet.sim.run(MAX_EXTRA_WAIT_S)
+            assert name in STARTED
 
 
 def test_busy_workers_take_one_round_trip_for_each_task() -> None:

@@ -58,7 +58,7 @@ from palm.tasks.dispatch.outcomes import Claim, ClaimId, Crashed, Failed, Finish
 from palm.tasks.dispatch.placement import Placement
 from palm.tasks.dispatch.progress import ProgressReports
 from palm.tasks.dispatch.ready_lanes import ReadyLanes
-from palm.tasks.dispatch.receipts import fire_notice, send_receipt
+from palm.tasks.dispatch.receipts import announce_returned, fire_notice, send_receipt
 from palm.tasks.dispatch.remote_runner import Plan, RemoteRunner
 from palm.tasks.dispatch.settler import Settler
 from palm.tasks.dispatch.stalled_sessions import end_stalled_sessions, has_stalled_session, label_session
@@ -376,6 +376,8 @@ class Dispatcher:
                 to_settle, local = self._record_and_claim(tx, offers, is_simple)
                 sent = tx.run(together(*(self._pass_on(tx, lane, plans.get(lane)) for lane in remote)))
                 self._due_timer.queue_snoozed(tx)
+                if self._inbox.is_crowded and Unstarted in map(type, outcomes):
+                    announce_returned(tx, self._server)
         except PalmError:
             self._held.on_failed_commit()
             raise

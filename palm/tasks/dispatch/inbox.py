@@ -45,11 +45,13 @@ class Inbox:
     """Decides when a dispatcher acts on the notices from the journal. Only the dispatcher's thread uses it."""
 
     def __init__(self, dispatcher: str) -> None:
+        self.is_crowded = False
+        """Whether the server has so many dispatchers that they defer notices."""
         self._dispatcher = dispatcher
         self._index = 0
         self._peers = 1
         """The number of dispatchers that run the same functions, including this one, which has `_index` among them."""
-        self._is_crowded = self._is_listening = False
+        self._is_listening = False
         self._wave_ns = MIN_WAVE_NS
         self._counts = OrderedDict[str, int]()
         self._urgent: list[str] = []
@@ -67,12 +69,12 @@ class Inbox:
         functions = set(own.claimable or ())
         peers = sorted(id for id, member in of_server.items() if set(member.claimable or ()) == functions)
         self._index, self._peers = peers.index(self._dispatcher), len(peers)
-        self._is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
+        self.is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
         self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
 
     def can_defer(self, kind: str) -> bool:
         """Whether a receipt for this kind of notice is worth waiting for, and could arrive in time."""
-        return self._is_crowded and self._is_listening and self._wave_ns <= MAX_DELAY_NS.get(kind, 0)
+        return self.is_crowded and self._is_listening and self._wave_ns <= MAX_DELAY_NS.get(kind, 0)
 
     def add(self, text: str, arrived_at: int) -> None:
         self._is_listening = True
@@ -81,6 +83,9 @@ class Inbox:
             for id in arguments.split():
                 self._deferred.pop(id, None)
                 self._unanswered.pop(id, None)
+        elif kind == notices.RETURNED:
+            self._urgent += [notice.text for notice in self._deferred.values()]
+            self._deferred.clear()
         elif self.can_defer(kind):
             all_act_at = arrived_at + MAX_DELAY_NS[kind]
             act_at = min(arrived_at + self._wave_of(text) * self._wave_ns, all_act_at)

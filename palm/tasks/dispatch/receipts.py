@@ -21,6 +21,15 @@ def fire_notice(due_at: float, declared: str) -> str:
     return f"{notices.FIRE} {due_at!r} {crc32(declared.encode()):x}"
 
 
+def announce_returned(tx: TaskTransaction, server: str) -> None:
+    """Make all dispatchers act at once on the notices of a transaction that has undone claims.
+
+    Otherwise the dispatcher that could not start the tasks would be the first to claim them again, every time.
+    """
+    tx.send_notifications()  # these must arrive first
+    tx.raw.notify(notices.receipt_channel(tx.namespace, server), notices.RETURNED)
+
+
 def send_receipt(tx: TaskTransaction, server: str, texts: Mapping[str, str], lanes: ReadyLanes, declared: str) -> None:
     """Send a receipt for these notices, whose keys are their ids, unless some of their work is left."""
     first_ready: dict[str, int] = {}
