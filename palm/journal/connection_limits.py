@@ -12,6 +12,12 @@ _SETTINGS = {
     "max_user_client_connections": "PgBouncer's max_user_client_connections",
 }
 
+FULL_POOL_HINT = (
+    "If this is PgBouncer, its pool may be full: raise default_pool_size, run fewer worker processes, or use "
+    "transaction mode"
+)
+"""For a connection whose first query gets no answer. A pooler queues its clients instead of refusing them."""
+
 
 def reached_limit(error: Exception) -> str | None:
     """Return the name of the connection limit that has caused the error, if one has."""

@@ -30,7 +30,8 @@ TRIM_DELAY_S = 5.0
 FREED_CONNECTION_WAITS_S = 0.02, 0.1, 0.3
 """The pauses before each attempt to get a listener's connection, which counts until its server process has exited."""
 
-PROBE_TIMEOUT_S = 5.0
+LISTEN_TIMEOUT_S = 5.0
+"""How long a new listener waits for an answer. Behind a full pooler, it holds one session while awaiting another."""
 
 Result = TypeVar("Result")
 
@@ -127,12 +128,12 @@ class PooledJournal:
         return self._subscriptions.setdefault(os.getpid(), {}).setdefault(channels, new).add(callback)
 
     def _open_listener(self, channels: Sequence[str]) -> Listener | None:
-        # Get a connection for transactions first. After a restart of the database, listeners could take them all.
-        if self._may_lack_connection:
-            with journal_timeout(PROBE_TIMEOUT_S):
+        with journal_timeout(LISTEN_TIMEOUT_S):
+            # Get a connection for transactions first. After a restart of the database, listeners could take them all.
+            if self._may_lack_connection:
                 connection, _ = self._begin(lambda connection: connection.read([]))
-            self._release(connection)
-        return self._database.listen(*channels)
+                self._release(connection)
+            return self._database.listen(*channels)
 
     def _on_connection_failed(self) -> None:
         self._may_lack_connection = self.dialect == "postgresql"

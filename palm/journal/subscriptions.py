@@ -15,7 +15,7 @@ from random import SystemRandom
 from typing import Callable, Protocol
 
 from palm.errors import JournalError
-from palm.journal.connection_limits import reached_limit
+from palm.journal.connection_limits import FULL_POOL_HINT, reached_limit
 
 RECONNECT_DELAY_S = 1.0
 CHECK_INTERVAL_S = 5.0
@@ -115,7 +115,7 @@ class Subscriptions:
 
     def _on_error(self, error: JournalError) -> float:
         """Warn once of a connection limit, and return the time until the next attempt."""
-        if not reached_limit(error):
+        if not reached_limit(error) and FULL_POOL_HINT not in str(error):
             return RECONNECT_DELAY_S
         if not self._has_warned:
             self._has_warned = True

@@ -9,10 +9,12 @@ from queue import SimpleQueue
 import pytest
 
 from palm import JournalError
-from palm.journal import subscriptions
+from palm.journal import pool, subscriptions
 from palm.journal.urls import open_journal
+from palm.ports.journal import journal_timeout
 from tests.conformance.test_journal_deployments import sql
 from tests.support.cluster import wait_until
+from tests.support.services import pgbouncer
 
 
 class LimitedDatabase:
@@ -66,3 +68,22 @@ def test_listener_reconnects_only_once_there_is_room_for_both(database: LimitedD
         database.set_limit(2)
         assert texts.get(timeout=30) == ""
     assert caplog.text.count(f"{database.kind}'s CONNECTION LIMIT") == 1
+
+
+def test_listener_does_not_keep_the_last_session_of_a_pooler(postgres_url: str, caplog, monkeypatch) -> None:
+    monkeypatch.setattr(pool, "LISTEN_TIMEOUT_S", 2)
+    connected = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND query ^@ 'SELECT pg_backend_pid'"
+    with (
+        pgbouncer(postgres_url, "pool_mode = session", "default_pool_size = 2") as url,
+        closing(open_journal(url)) as first,
+        closing(open_journal(url)) as second,
+        closing(open_journal(url)) as third,
+    ):
+        first.read([])
+        first.subscribe("news", lambda text: None)
+        wait_until(lambda: sql(postgres_url, connected), 30, lambda: "the listener has no session")
+        with journal_timeout(30):
+            assert second.read([("SELECT 1", ())]) == [[(1,)]]
+        with pytest.raises(JournalError, match="default_pool_size.*transaction mode"), journal_timeout(2):
+            third.read([])
+        wait_until(lambda: "default_pool_size" in caplog.text, 30, lambda: caplog.text)

@@ -65,13 +65,20 @@ def postgres_url(postgres_server: str) -> str:
 @pytest.fixture
 def pgbouncer_url(postgres_url: str) -> Iterator[str]:
     """The URL of the database `postgres_url` behind a PgBouncer in transaction mode."""
+    with pgbouncer(postgres_url, "pool_mode = transaction") as url:
+        yield url
+
+
+@contextmanager
+def pgbouncer(postgres_url: str, *settings: str) -> Iterator[str]:
+    """Run a PgBouncer with these lines of configuration, and yield the database's URL behind it."""
     program = require("pgbouncer")
     [port], direct = free_ports(1), urlsplit(postgres_url).port
     folder = Path(tempfile.mkdtemp(prefix="palm-pgbouncer-", dir="/tmp"))
     (folder / "users").write_text('"palm" ""\n')
     (folder / "ini").write_text(
         f"[databases]\n* = host=127.0.0.1 port={direct}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
-        "unix_socket_dir =\nauth_type = trust\nauth_file = users\npool_mode = transaction\n"
+        "unix_socket_dir =\nauth_type = trust\nauth_file = users\n" + "\n".join(settings)
     )
     with _running([*_as_postgres(folder), program, "ini"], folder, "process up"):
         yield postgres_url.replace(f":{direct}/", f":{port}/")
