@@ -8,7 +8,7 @@ Import this module only when pandas is needed.
 
 from __future__ import annotations
 
-from datetime import date
+from datetime import UTC, date, timezone
 from types import NoneType
 from typing import Any
 
@@ -92,7 +92,10 @@ def _refuse_odd_categories(table: Any, error_class: type[Exception]) -> None:
 
 
 def _has_plain_names(names: Any) -> bool:
-    return type(names) is pandas.Index and set(map(type, names.tolist())) == {str}
+    if type(names) is not pandas.Index or isinstance(names.dtype, pandas.ArrowDtype):
+        return False
+    texts = names.tolist()
+    return set(map(type, texts)) == {str} and "__index_level_0__" not in texts  # Arrow gives the index that name
 
 
 def _is_plain_index(index: Any) -> bool:
@@ -112,7 +115,7 @@ def _is_plain_dtype(dtype: Any) -> bool:
     if isinstance(dtype, pandas.StringDtype):  # Arrow notes the name, and not the storage
         return bool(dtype == pandas.api.types.pandas_dtype(dtype.name))
     if isinstance(dtype, pandas.DatetimeTZDtype):  # another zone may come back from another library
-        return str(dtype.tz) == "UTC" and not dtype.tz.utcoffset(None)
+        return dtype.tz is UTC or type(dtype.tz) is not timezone and str(dtype.tz) == "UTC"
     return dtype.construct_array_type() in (pandas.arrays.IntegerArray, pandas.arrays.BooleanArray)
 
 

@@ -70,6 +70,12 @@ def test_no_dtype_or_class_of_cells_is_wrongly_taken_for_plain() -> None:
         check_like_a_full_round_trip(pandas.DataFrame({"id": [1, 2], "x": column}))
 
 
+def test_lookalikes_of_plain_names_and_zones_are_checked() -> None:
+    for name, dtype in ("a", pandas.ArrowDtype(pa.string())), ("__index_level_0__", object):
+        check_like_a_full_round_trip(pandas.DataFrame(1, index=[7, 7], columns=pandas.Index([name], dtype)))
+    check_like_a_full_round_trip(pandas.DataFrame({"at": TIMES.tz_localize(timezone(timedelta(0), "UTC"))}))
+
+
 def test_an_ordinary_frame_is_not_converted_back(monkeypatch: pytest.MonkeyPatch) -> None:
     columns = {"n": pandas.array([1, None]), "x": 0.5, "text": "a", "day": date.max, "at": TIMES.tz_localize("UTC")}
     monkeypatch.delattr(data_frames, "to_frame")
