@@ -99,6 +99,14 @@ def test_suggested_types_fit_their_columns_in_python_and_in_a_shell(jobs: FrameJ
     assert [row["comma"] for row in jobs.rows()] == [19.5, 2, 3]
 
 
+def test_no_number_is_suggested_for_folders_with_leading_zeros(jobs: FrameJobs) -> None:
+    for folder in "in/year=2025/month=12", "in/year=2026/month=01":
+        (jobs.folder / folder).mkdir(parents=True)
+        write(jobs, f"{folder}/a.csv", "name\nada\n")
+    [warning] = jobs.start("in/**/*.csv")
+    assert pasted_options(warning) == {"types": {"year": int}}
+
+
 def test_column_that_starts_empty_is_judged_by_its_first_values(jobs: FrameJobs) -> None:
     write(jobs, "in.csv", "name,late\n" + f"{'x' * 1000},\n" * 100 + "y,1.5\n")
     assert pasted_options(*jobs.start("in.csv", chunk=50)) == {"types": {"late": float}}
@@ -176,7 +184,7 @@ def test_column_that_pandas_reads_as_nullable_too_is_quiet(jobs: FrameJobs, sele
 # -- the index --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("index", [DAYS, pandas.RangeIndex(1, 4, name="index")])
+@pytest.mark.parametrize("index", [DAYS, pandas.RangeIndex(1, 4, name="index"), [101, 205, 307], range(501, 504)])
 def test_index_that_is_not_read_arrives_after_reset_index(jobs: FrameJobs, index: Any) -> None:
     frame = pandas.DataFrame({"x": 1.5}, index=index)
     frame.to_parquet(jobs.folder / "in.parquet")
@@ -195,7 +203,9 @@ def test_named_index_must_be_selected_and_returned(jobs: FrameJobs) -> None:
     assert [row["day"] for row in jobs.rows()] == list(DAYS)
 
 
-@pytest.mark.parametrize(("suffix", "keys"), [("csv", DAYS), ("jsonl", [*"abc"]), ("parquet", [7001, 7002, 9000])])
+@pytest.mark.parametrize(
+    ("suffix", "keys"), [("csv", DAYS), ("jsonl", [*"abc"]), ("parquet", [7001, 7002, 9000]), ("csv", [101, 205, 307])]
+)
 def test_unnamed_index_of_a_result_arrives_after_reset_index(jobs: FrameJobs, suffix: str, keys: Any) -> None:
     def scores(frame: pandas.DataFrame) -> pandas.DataFrame:
         return pandas.DataFrame({"score": 0.5}, index=frame["key"].to_numpy())
@@ -205,6 +215,13 @@ def test_unnamed_index_of_a_result_arrives_after_reset_index(jobs: FrameJobs, su
     assert "return df.reset_index()" in warning and str(jobs.output) in warning
     assert not jobs.start("in.parquet", lambda frame: scores(frame).reset_index())
     assert [row["index"] for row in jobs.rows()] == list(keys)
+
+
+def test_consecutive_ids_of_a_result_are_not_row_numbers(jobs: FrameJobs) -> None:
+    pandas.DataFrame({"id": [501, 502, 503], "x": 1.5}).to_parquet(jobs.folder / "in.parquet")
+    [warning] = jobs.start("in.parquet", lambda df: df[["x"]].set_axis(range(501, 504)))
+    assert "df.reset_index()" in warning
+    assert not jobs.start("in.parquet", lambda df: df.set_axis(range(501, 504)))
 
 
 def test_row_numbers_and_copies_of_columns_are_dropped_quietly(jobs: FrameJobs) -> None:

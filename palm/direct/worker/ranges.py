@@ -137,7 +137,7 @@ class RangeReader:
         self.reader, self.format = open_reader(
             location, name, self.options, types, self._hinted_fields, stack, decisions
         )
-        self._checks = FrameChecks(location.url, self.reader, self.options, types)
+        self._checks = FrameChecks(location.url, self.reader, self.options, types, request.text_columns)
         partitions = Partitions([], request.text_columns)
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
         _, compression = split_compression(name)

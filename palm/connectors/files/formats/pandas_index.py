@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from palm.connectors.files.formats.parquet import import_pyarrow
 
-MIN_ID = 1000
-MAX_FILTER_RATIO = 100
-"""A filter leaves row numbers as an unnamed index. Integers count as ids if they reach `MIN_ID`, and exceed the number
-of rows by this factor. A wrong guess only adds or omits a warning.
+MAX_FILTER_RATIO = 10
+"""A filter leaves row numbers as an unnamed index. Integers count as ids if they exceed the number of rows by this
+factor. A wrong guess only adds or omits a warning.
 """
 
 
@@ -20,12 +20,14 @@ class PandasNotes(NamedTuple):
         named_levels: The columns that hold a level of the index that has a name.
         unnamed_levels: The columns that hold the other levels.
         named_ranges: The name of a `RangeIndex`, which has no column.
+        unnamed_ranges: The values of a `RangeIndex` without a name. pandas turns consecutive ids into one.
         nullable_integers: The columns that had a type such as `Int64`.
     """
 
     named_levels: list[str]
     unnamed_levels: list[str]
     named_ranges: list[str]
+    unnamed_ranges: list[range]
     nullable_integers: list[str]
 
     @classmethod
@@ -34,17 +36,19 @@ class PandasNotes(NamedTuple):
         try:
             return cls._parse(schema.pandas_metadata)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            return cls([], [], [], [])
+            return cls([], [], [], [], [])
 
     @classmethod
     def _parse(cls, metadata: Any) -> PandasNotes:
-        notes = cls([], [], [], [])
+        notes = cls([], [], [], [], [])
         for level in metadata["index_columns"]:
             if isinstance(level, str):
                 is_unnamed = level.startswith("__index_level_")
                 (notes.unnamed_levels if is_unnamed else notes.named_levels).append(level)
             elif level["name"] is not None:
                 notes.named_ranges.append(str(level["name"]))
+            else:
+                notes.unnamed_ranges.append(range(level["start"], level["stop"], level["step"]))
         for column in metadata["columns"]:
             dtype = column["numpy_type"]
             if dtype.startswith(("Int", "UInt")) or dtype.endswith("[pyarrow]"):
@@ -59,6 +63,9 @@ def has_unnamed_ids(table: Any, notes: PandasNotes, rows: int) -> bool:
     """
     columns = dict(zip(table.column_names, table.columns, strict=True))
     levels = [columns.pop(name) for name in notes.unnamed_levels if name in columns]
+    ranges = [values[: len(table)] for values in notes.unnamed_ranges if values.start]
+    with suppress(OverflowError):
+        levels += map(import_pyarrow().chunked_array, ([values] for values in ranges if values))
     uncopied = [level for level in levels if not any(map(level.equals, columns.values()))]
     return not all(_are_row_numbers(level, rows) for level in uncopied)
 
@@ -66,5 +73,5 @@ def has_unnamed_ids(table: Any, notes: PandasNotes, rows: int) -> bool:
 def _are_row_numbers(level: Any, rows: int) -> bool:
     if not import_pyarrow().types.is_integer(level.type):
         return False
-    limit = max(MIN_ID, MAX_FILTER_RATIO * rows)
+    limit = MAX_FILTER_RATIO * max(rows, len(level))
     return not rows or all(number is None or 0 <= number < limit for number in level.to_pylist())

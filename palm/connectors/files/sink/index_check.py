@@ -42,7 +42,7 @@ class IndexCheck:
             return
         notes = PandasNotes.of(schema)
         lost = sorted(index_names.difference(schema.names, notes.named_ranges))
-        if lost or notes.unnamed_levels:
+        if lost or notes.unnamed_levels or any(values.start for values in notes.unnamed_ranges):
             table = read_own_table(result)
             if not len(table):
                 return

@@ -261,7 +261,9 @@ class FileSource:
         self._reader, self._format = open_reader(
             self._location, file.name, self._options, self._types, fields, self._stack
         )
-        self._checks = FrameChecks(self._location.url, self._reader, self._options, self._types)
+        self._checks = FrameChecks(
+            self._location.url, self._reader, self._options, self._types, self._partitions.text_columns
+        )
         self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
         return True
 

@@ -17,14 +17,19 @@ from palm.named_jobs.job_types import JobTypes
 
 
 class FrameChecks:
-    """Checks the chunks of one open file of the source at `url`, for a function that takes tables."""
+    """Checks the chunks of one open file of the source at `url`, for a function that takes tables.
 
-    def __init__(self, url: str, reader: Reader, options: ReadOptions, types: JobTypes) -> None:
+    `text_columns` are the partition columns that other folders show to be text, as `month=01` does.
+    """
+
+    def __init__(
+        self, url: str, reader: Reader, options: ReadOptions, types: JobTypes, text_columns: Iterable[str]
+    ) -> None:
         self._url = encodable(url)
         self._types = types
         self._frames = types.frames
         self._notes: PandasNotes | None = None
-        self._csv = _CsvColumns(self._url, reader, options) if isinstance(reader, CsvRows) else None
+        self._csv = _CsvColumns(self._url, reader, options, text_columns) if isinstance(reader, CsvRows) else None
 
     def check_parquet(self, table: Any, file_rows: int) -> None:
         """Check rows that still have their file's metadata."""
@@ -68,11 +73,11 @@ class FrameChecks:
 class _CsvColumns:
     """Judges each undeclared column of a CSV file once, by the first chunk in which it has values."""
 
-    def __init__(self, url: str, reader: CsvRows, options: ReadOptions) -> None:
+    def __init__(self, url: str, reader: CsvRows, options: ReadOptions, text_columns: Iterable[str]) -> None:
         self._url = url
         self._reader = reader
         self._declared_nulls = set(options.nulls)
-        self._judged = set(options.types)
+        self._judged = {*options.types, *text_columns}
         self._allows_comma = options.decimal == "," or options.decimal is None and reader.delimiter == ";"
 
     def find_numbers(self, table: Any, names: Iterable[str]) -> list[Finding]:
