@@ -18,6 +18,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from palm import Client, Files
+from palm.direct.messages import Target
 from palm.testing import Simulation
 from tests.connectors.table_servers import Tables
 from tests.support.examples import scaled
@@ -101,11 +102,25 @@ def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypat
     run_nights(start(sim, tmp_path), tmp_path, nights, "tips.labelled", sink, direct)
     files = list(map(str, tmp_path.glob("out/**/*.parquet")))
     types = {pq.read_schema(file).field("tip").type for file in files}
-    assert bool(warnings_in(caplog)) == (len(types) > 1)
-    assert duckdb.read_parquet(files, union_by_name=True).order("tip NULLS FIRST")["tip"].fetchall() == [
-        (None,),
-        ("small",),
-    ]
+    assert len(types) == 1 and warnings_in(caplog) == []
+    assert duckdb.read_parquet(files).order("tip NULLS FIRST")["tip"].fetchall() == [(None,), ("small",)]
+
+
+def test_a_client_that_cannot_correct_a_type_gets_none(sim, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("palm.direct.client.publisher.Target", lambda corrects_types, **fields: Target(**fields))
+    sink = Files(tmp_path / "out/{id}.parquet")
+    run_nights(start(sim, tmp_path), tmp_path, [[EMPTY]], "tips.labelled", sink, direct=True)
+    assert pq.read_table(tmp_path / "out")["tip"].type == pa.null()
+
+
+def test_files_that_cannot_be_retyped_get_a_warning(sim, tmp_path, caplog, monkeypatch) -> None:
+    def deny(*arguments: Any) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr("palm.connectors.files.formats.parquet_writer.cast_file", deny)
+    sink = Files(tmp_path / "out/{id}.parquet")
+    run_nights(start(sim, tmp_path), tmp_path, [[EMPTY], [FULL]], "tips.labelled", sink, direct=False)
+    assert len(warnings_in(caplog)) == 1
 
 
 @both_kinds

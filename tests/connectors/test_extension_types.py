@@ -16,6 +16,9 @@ from hypothesis import strategies as st
 from palm import Files
 from palm.connectors.files.formats.result_tables import lines_of, tables_in
 from palm.connectors.files.formats.table_schema import fit_tables
+from palm.connectors.files.sink.partition_tables import split_table
+from palm.connectors.files.sink.partitioning import Partitioner
+from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.payloads.codecs import encode_value
 from palm.testing import Simulation
@@ -50,17 +53,25 @@ def test_a_period_becomes_its_text(ordinals: list[int | None], frequency: str, i
 
 
 @pytest.mark.parametrize("direct", [False, True])
-def test_periods_reach_every_sink_and_name_partitions(sim: Simulation, tmp_path: Path, direct: bool) -> None:
+def test_periods_reach_every_sink_and_partitions_keep_their_names(
+    sim: Simulation, tmp_path: Path, direct: bool
+) -> None:
     frame = pandas.DataFrame({"id": [1], "month": pandas.array(["2026-03"], "period[M]")})
     frame.to_parquet(tmp_path / "in.parquet")
     sim.serve(Tables, name="tables", allow_files=[tmp_path])
     sinks = [Files(tmp_path / f"out.{suffix}") for suffix in ("csv", "jsonl", "parquet")]
-    sinks += [Files(tmp_path / suffix / f"{{id}}.{suffix}", partition_by="month") for suffix in ("csv", "parquet")]
+    sinks += [Files(tmp_path / suffix / f"{{id}}.{suffix}", partition_by="month") for suffix in ("csv", "jsonl")]
     sim.client().run("job", Files(tmp_path / "in.parquet"), "tables.frame", into=sinks, direct=direct)
     assert (tmp_path / "out.csv").read_text() == frame.to_csv(index=False)
     assert json.loads((tmp_path / "out.jsonl").read_text()) == {"id": 1, "month": "2026-03"}
     assert pandas.read_parquet(tmp_path / "out.parquet").equals(frame)
-    assert [folder.name for folder in tmp_path.glob("*/month=*")] == ["month=2026-03"] * 2
+    assert [folder.name for folder in tmp_path.glob("*/month=*")] == ["month=674"] * 2
+
+
+def test_a_parquet_partition_keeps_the_number_of_a_period() -> None:
+    table = table_of_periods(["2026-03"], "M", is_registered=False).append_column("id", [[1]])
+    partitioner = Partitioner(["x"], Location("memory://out/{id}.parquet", {}, is_output=True), "parquet")
+    assert split_table(partitioner, table).partitions.to_pylist() == ["x=674/"]
 
 
 @pytest.mark.parametrize("is_registered", [False, True])

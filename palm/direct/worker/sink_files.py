@@ -97,7 +97,7 @@ class SinkFiles:
             self._add_returned_tables(output)
         elif self._is_parquet_folder:
             self._add_lines_as_tables(encode_lines(output, "parquet"), output.types)
-        elif lines := encode_lines(output, self.target.format):  # empty tables have no lines
+        elif lines := encode_lines(output, self.target.format, self.target.partition_by):  # empty tables have none
             self._add_lines(lines, output.types)
         self._index_check.check(output.payloads)
 
@@ -209,7 +209,8 @@ class SinkFiles:
         else:
             tables, partitions = split_results(self._partitioner, output)
         if tables:
-            schema, tables = fit_tables(self._schema, tables, self._types.arrow_types)
+            source_types = self._types.arrow_types if self.target.corrects_types else None
+            schema, tables = fit_tables(self._schema, tables, source_types)
             self._add_tables(schema, tables, partitions)
 
     def _add_tables(self, schema: Any, tables: list[Any], partitions: list[Any]) -> None:

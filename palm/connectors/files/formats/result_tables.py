@@ -47,13 +47,14 @@ def tables_in(payloads: Sequence[bytes], *, are_own: bool = False) -> Iterator[A
         raise ResultRejected(f"a table or array cannot be turned into rows: {error}") from error
 
 
-def lines_of(table: Any, format: Format) -> bytes:
+def lines_of(table: Any, format: Format, partition_by: Sequence[str] = ()) -> bytes:
     """Encode a table as JSON Lines, with the values that the rows of a Parquet source have. Raises ResultRejected if
     JSON cannot hold one. CSV gets NaN and infinity as text, and both formats get periods as text.
     """
     from palm.connectors.files.formats.periods import period_formatters  # imports pyarrow
 
-    formatters = period_formatters(table.schema)
+    # Existing folders are named after a period's number, and a replacement would miss them under another name.
+    formatters = period_formatters(field for field in table.schema if field.name not in partition_by)
     pieces = []
     for batch in table.to_batches(_LINES_ROWS):
         try:

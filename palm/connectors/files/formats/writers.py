@@ -38,7 +38,7 @@ _FOREIGN_ENCODINGS = {
 _decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
 
 
-def encode_lines(output: Output, format: Format) -> bytes:
+def encode_lines(output: Output, format: Format, partition_by: Sequence[str] = ()) -> bytes:
     """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
     payloads = output.payloads
     if format == "lines":
@@ -48,7 +48,7 @@ def encode_lines(output: Output, format: Format) -> bytes:
         b"".join(payloads).decode()
     except (ValueError, RecursionError):
         if has_tables(payloads):
-            return _encode_with_tables(output, format)
+            return _encode_with_tables(output, format, partition_by)
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
     if format != "parquet" and (foreign := foreign_columns(output.types)):
         columns = {name: (column_type, None) for name, column_type in foreign.items()}
@@ -60,11 +60,11 @@ def encode_lines(output: Output, format: Format) -> bytes:
     return b"\n".join([*payloads, b""])
 
 
-def _encode_with_tables(output: Output, format: Format) -> bytes:
+def _encode_with_tables(output: Output, format: Format, partition_by: Sequence[str]) -> bytes:
     pieces = []
     for are_tables, group in groupby(output.payloads, is_tabular):
         if are_tables:
-            pieces += [lines_of(table, format) for table in tables_in(list(group))]
+            pieces += [lines_of(table, format, partition_by) for table in tables_in(list(group))]
         else:
             pieces.append(encode_lines(replace(output, payloads=list(group)), format))
     return b"".join(pieces)

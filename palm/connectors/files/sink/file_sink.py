@@ -161,7 +161,7 @@ class FileSink:
             if self.format == "parquet" and has_tables(output.payloads):
                 self._write_table_part(output)
                 return
-            lines = encode_lines(output, self.format)
+            lines = encode_lines(output, self.format, self._write_options.partition_by)
             if not lines:  # the results were empty tables
                 return
             self._warn_of_pairs()

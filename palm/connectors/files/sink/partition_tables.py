@@ -1,4 +1,4 @@
-"""Divides Arrow tables among Hive's folders. Python code runs for each partition, and usually not for each row.
+"""Divides Arrow tables among Hive's folders. Python code runs for each partition, and never for each row.
 
 Import this module only after `import_pyarrow` has succeeded.
 """
@@ -13,7 +13,6 @@ import pyarrow.compute
 
 from palm.connectors.files.formats.arrow_columns import with_wide_indexes
 from palm.connectors.files.formats.parquet_writer import folder_tables
-from palm.connectors.files.formats.periods import period_formatters
 from palm.connectors.files.formats.result_tables import is_tabular, tables_in
 from palm.connectors.files.formats.writers import encode_lines
 from palm.connectors.files.sink.partitioning import Partitioner
@@ -85,8 +84,6 @@ def _encoded_column(partitioner: Partitioner, table: Any, name: str) -> Any:
         raise partitioner.missing_column(name)
     column = table[name]
     try:
-        if format_periods := period_formatters([table.field(name)]).get(name):
-            column = pyarrow.chunked_array([list(map(format_periods, column.to_pylist()))])
         if pyarrow.types.is_dictionary(column.type):  # its dictionary may have values that no row has
             column = column.cast(column.type.value_type)
         if pyarrow.types.is_null(column.type) or str(column.type) == "string_view":
