@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import psutil
 import psycopg
 
+import palm
 from bench.durable import journal_folder
 from bench.figures import Figure, without_target
 from bench.postgres_tasks import execute, start_postgres
@@ -30,11 +31,9 @@ from palm.journal.sqlite import SqliteConnection
 from palm.testing import Simulation
 
 CLIENT = """
-import signal, sys, time, palm
+import signal, sys, palm
 
 client = palm.Client(sys.argv[1], journal=sys.argv[2])
-while len(client.instances()) < int(sys.argv[3]):
-    time.sleep(1)
 assert client.enqueue("work.echo", b"x").result() == b"x"
 assert list(client.map([b"x"] * 1000, "work.echo")) == [b"x"] * 1000
 print("idle", flush=True)
@@ -68,9 +67,12 @@ def real_costs(workers: int, idle_s: float) -> Costs:
         execute(url, "CREATE EXTENSION pg_stat_statements")
         etcd, server = fleet.registry(), Path(folder, "work.py")
         server.write_text(ECHO_SERVER)
+        with palm.Client(etcd, journal=url) as creator:
+            creator.tasks()  # creates the journal's tables
         options = "--workers", str(workers), "--journal", _add_user(url, "worker")
         supervisor = psutil.Process(fleet.server("work", etcd, f"{server}:Work", *options).pid)
-        client = fleet.start("-c", CLIENT, etcd, _add_user(url, "client"), str(workers))
+        _wait_for_workers(url, workers)
+        client = fleet.start("-c", CLIENT, etcd, _add_user(url, "client"))
         first_line(client)
         processes = {"worker": supervisor.children(), "client": [psutil.Process(client.pid)]}
         assert len(processes["worker"]) == workers
@@ -88,6 +90,14 @@ def _add_user(url: str, role: str) -> str:
     """Return the URL of a new user, whose statements PostgreSQL counts separately."""
     execute(url, f"CREATE USER {role} SUPERUSER")
     return url.replace("palm@", f"{role}@")
+
+
+def _wait_for_workers(url: str, workers: int) -> None:
+    deadline = time.monotonic() + ROUND_S
+    with psycopg.connect(url, autocommit=True) as database:
+        while database.execute("SELECT id FROM palm_dispatchers").rowcount < workers:
+            assert time.monotonic() < deadline, "the workers have not started"
+            time.sleep(0.5)
 
 
 def _idle_queries(url: str, process_counts: dict[str, int], idle_s: float) -> Costs:
