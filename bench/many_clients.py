@@ -53,7 +53,8 @@ def measure(*, smoke: bool, rounds: int) -> Iterator[Figure]:
 
 
 def latencies_s(server: type, workers: int, client_count: int, measured_s: float) -> list[float]:
-    random, latencies = Random(7), []
+    random = Random(7)
+    latencies: list[float] = []
 
     async def call(client: palm.AsyncClient, seconds: float) -> None:
         sent_at = sim.now
