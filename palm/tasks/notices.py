@@ -50,3 +50,11 @@ def receipt_channel(namespace: str, server: str) -> str:
 def lane_tag(key: str, stage: int = 0, is_split: int = 0) -> str:
     """Return a short name for a `Lane`, whose key may be too long for a notification."""
     return f"{crc32(key.encode()):x}" + (f"/{stage}/{is_split}" if stage else "")
+
+
+def stage_of(notice: str) -> int:
+    """Return the stage in the `lane_tag` of a notice, or 0 if it has none."""
+    match notice.split("/"):
+        case [_, stage, _] if stage.isdecimal():
+            return int(stage)
+    return 0

@@ -169,6 +169,25 @@ def test_free_worker_gets_the_task_that_a_busy_one_has_claimed_and_returned() ->
             assert name in STARTED
 
 
+def test_waits_do_not_add_up_on_a_route_through_busy_servers() -> None:
+    class Stage(palm.RegisteredServer):
+        def nap(self, seconds: float) -> float:
+            time.sleep(seconds)
+            return seconds
+
+    route = [f"{name}.nap" for name in "abcde"]
+    with Simulation(seed=1) as sim:
+        client = sim.client()
+        for name in "abcde":
+            sim.serve(Stage, name=name, instances=6)
+            client.enqueue_many(f"{name}.nap", [60] * 5)
+        sim.run(5)
+        for _ in range(8):
+            task, enqueued_at = client.enqueue(route, 0), sim.now
+            task.result()
+            assert sim.now - enqueued_at < MAX_EXTRA_WAIT_S
+
+
 def test_busy_workers_take_one_round_trip_for_each_task() -> None:
     with idle_fleet(6, round_trip_s=0.01) as fleet:
         fleet.client.enqueue_many("work.nap", [(str(index), 0.1) for index in range(300)])

@@ -24,6 +24,9 @@ MAX_EAGER_DISPATCHERS = 4
 MAX_DELAY_NS = {notices.READY: 250_000_000, notices.CHECK: 150_000_000, notices.FIRE: 150_000_000}
 """The kinds of notices that may be deferred. Either of the others leads to a `READY`, so two delays can add up."""
 
+MAX_SECOND_STAGE_DELAY_NS = 80_000_000
+"""The delays of a route's stages add up too. To keep the sum under half a second, further stages get none."""
+
 MIN_WAVE_NS = 50_000_000
 
 RECEIPT_ROUND_TRIPS = 4
@@ -72,9 +75,9 @@ class Inbox:
         self.is_crowded = len(of_server) > MAX_EAGER_DISPATCHERS
         self._wave_ns = max(MIN_WAVE_NS, RECEIPT_ROUND_TRIPS * round_trip_ns)
 
-    def can_defer(self, kind: str) -> bool:
-        """Whether a receipt for this kind of notice is worth waiting for, and could arrive in time."""
-        return self.is_crowded and self._is_listening and self._wave_ns <= MAX_DELAY_NS.get(kind, 0)
+    def can_defer(self, text: str) -> bool:
+        """Whether a receipt for this notice is worth waiting for, and could arrive in time."""
+        return self.is_crowded and self._is_listening and self._wave_ns <= _max_delay_ns(text)
 
     def add(self, text: str, arrived_at: int) -> None:
         self._is_listening = True
@@ -86,8 +89,8 @@ class Inbox:
         elif kind == notices.RETURNED:
             self._urgent += [notice.text for notice in self._deferred.values()]
             self._deferred.clear()
-        elif self.can_defer(kind):
-            all_act_at = arrived_at + MAX_DELAY_NS[kind]
+        elif self.can_defer(text):
+            all_act_at = arrived_at + _max_delay_ns(text)
             act_at = min(arrived_at + self._wave_of(text) * self._wave_ns, all_act_at)
             self._deferred[self._next_id(text)] = _Deferred(text, act_at, all_act_at)
         else:
@@ -124,3 +127,10 @@ class Inbox:
         """Return the texts, by id, of the notices for which a receipt would still save others a query."""
         unanswered, self._unanswered = self._unanswered, {}
         return {id: notice.text for id, notice in unanswered.items() if now < notice.all_act_at}
+
+
+def _max_delay_ns(text: str) -> int:
+    stage = notices.stage_of(text)
+    if stage == 0:
+        return MAX_DELAY_NS.get(text.partition(" ")[0], 0)
+    return MAX_SECOND_STAGE_DELAY_NS if stage == 1 else 0
