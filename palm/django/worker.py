@@ -18,6 +18,7 @@ from django.db import connections
 
 from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
 from palm.django.catalog import TaskCatalog
+from palm.django.connection_limit import retrying_refused_connections
 from palm.django.progress import warning_of_lost_values
 from palm.django.results import (
     Call,
@@ -35,6 +36,7 @@ from palm.django.server import Server, forbid_open_transactions
 from palm.django.statements import abort_statements_if_killed
 from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JobCancelled, JournalError, Retry, Snooze, did_you_mean
+from palm.journal.connection_limits import reached_limit
 from palm.runtime.children.server import FUNCTION_MARK, OVERHEAD_MARK
 from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.runtime.user_code.process_context import context_of
@@ -106,7 +108,10 @@ def worker_class(
                 result = stored_result(stored, _decode(payload, stored, self._palm_catalog))
                 can_retry = self.message.tries <= options.retries
                 retried: tuple[type[BaseException], ...] = (Retry, *options.retry_on) if can_retry else ()
-                with nullcontext() if options.timeout_ns is None else abort_statements_if_killed():
+                with (
+                    nullcontext() if options.timeout_ns is None else abort_statements_if_killed(),
+                    retrying_refused_connections(backend.database, nested(self).core.journal),
+                ):
                     return _execute(result, type(backend), (Snooze, *retried), mark)
             except KeyboardInterrupt as error:
                 replacement = TaskInterrupted("the task raised KeyboardInterrupt")
@@ -143,7 +148,9 @@ def _read_current_task(server: Server, mark: Callable[[str], None]) -> StoredTas
     while True:
         try:
             stored = nested(server).client._palm_tasks.table.read(server.message.id)
-        except JournalError:
+        except JournalError as error:
+            if reached_limit(error):
+                connections.close_all()  # with CONN_MAX_AGE, the last task's connection is still open
             mark(OVERHEAD_MARK)
             time.sleep(JOURNAL_RETRY_S)
             continue

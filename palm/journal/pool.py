@@ -10,7 +10,7 @@ from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence, TypeVar
 
 from palm.errors import JournalError
-from palm.journal.connection_limits import reached_limit
+from palm.journal.connection_limits import advice_for, reached_limit
 from palm.journal.forks import postponing_forks
 from palm.journal.schema import MIGRATIONS, Migration
 from palm.journal.subscriptions import Listener, Subscriptions, pause_listeners
@@ -29,6 +29,9 @@ TRIM_DELAY_S = 5.0
 
 FREED_CONNECTION_WAITS_S = 0.02, 0.1, 0.3
 """The pauses before each attempt to get a listener's connection, which counts until its server process has exited."""
+
+KEEP_NONE_S = 60.0
+"""For how long after `make_room` no idle connection is kept."""
 
 LISTEN_TIMEOUT_S = 5.0
 """How long a new listener waits for an answer. Behind a full pooler, it holds one session while awaiting another."""
@@ -75,6 +78,7 @@ class PooledJournal:
         self._is_migrated = False
         self._may_lack_connection = False
         """Whether a connection has been refused, or a listener has lost its own, since the last transaction."""
+        self._keeps_none_until = 0.0
         self._fork_guard = postponing_forks if self.dialect == "sqlite" else nullcontext
         self._trim_timers: dict[int, threading.Timer] = {}
         self._idle: dict[int, list[Connection]] = {}
@@ -138,6 +142,12 @@ class PooledJournal:
     def _on_connection_failed(self) -> None:
         self._may_lack_connection = self.dialect == "postgresql"
 
+    def make_room(self, refusal: Exception, limit: str) -> None:
+        """Give up the listeners and the idle connections, because the database has refused one of the application's."""
+        self._keeps_none_until = time.monotonic() + KEEP_NONE_S
+        self._trim(keep=0)
+        pause_listeners(self.url, f"{refusal}. {advice_for(limit)}")
+
     def close(self) -> None:
         for subscriptions in self._subscriptions.pop(os.getpid(), {}).values():
             subscriptions.close()
@@ -196,12 +206,12 @@ class PooledJournal:
                     raise
 
     def _connect(self) -> Connection:
-        """Open a connection. At the database's limit, this process's listeners give up theirs for it."""
+        """Open a connection. At the database's limit, this worker's listeners give up theirs for it."""
         try:
             return self._database.connect()
         except JournalError as error:
             self._on_connection_failed()
-            if reached_limit(error) and pause_listeners(self.url, error):
+            if reached_limit(error) and pause_listeners(self.url, str(error)):
                 for wait_s in FREED_CONNECTION_WAITS_S:
                     time.sleep(wait_s)
                     with suppress(JournalError):
@@ -210,7 +220,7 @@ class PooledJournal:
 
     def _release(self, connection: Connection) -> None:
         self._may_lack_connection = False
-        if not connection.is_reusable:
+        if not connection.is_reusable or time.monotonic() < self._keeps_none_until:
             connection.close()
             return
         pid = os.getpid()

@@ -31,6 +31,11 @@ _listening: dict[Subscriptions, tuple[int, str]] = {}
 clients, but share the limit.
 """
 
+pause_in_parent: dict[int, Callable[[str, str], None]] = {}
+"""In a worker's child, the function that makes the worker call `pause_listeners`. The key is the child's process id,
+because a fork must not write to the child's channel.
+"""
+
 
 class Listener(Protocol):
     """Receives the notifications of its channels. Its methods raise only JournalError."""
@@ -49,12 +54,14 @@ def channel_id(channel: str) -> str:
     return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
 
 
-def pause_listeners(url: str, refusal: JournalError) -> bool:
-    """Make this process's listeners to a journal close their connections. Returns whether there were any."""
+def pause_listeners(url: str, refusal: str) -> bool:
+    """Close the listeners to a journal in this process and its worker. Returns whether there may have been any."""
     found = [subscriptions for subscriptions, key in _listening.copy().items() if key == (os.getpid(), url)]
     for subscriptions in found:
         subscriptions.pause(refusal)
-    return bool(found)
+    if ask_parent := pause_in_parent.get(os.getpid()):
+        ask_parent(url, refusal)
+    return bool(found or ask_parent)
 
 
 class Subscriptions:
@@ -84,11 +91,11 @@ class Subscriptions:
             threading.Thread(target=self._run, name="palm-journal-listener", daemon=True).start()
         return partial(self._callbacks.pop, key, None)
 
-    def pause(self, refusal: JournalError) -> None:
+    def pause(self, refusal: str) -> None:
         """Close the listener for a while, as if the database had refused its connection."""
         with self._wake_lock:
             if not self._refusal and not self._is_closed:
-                self._refusal = str(refusal)
+                self._refusal = refusal
                 os.write(self._wake_write_fd, b"x")
 
     def close(self) -> None:

@@ -5,6 +5,7 @@ process.
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 from dataclasses import replace
@@ -13,10 +14,11 @@ from types import FrameType
 from typing import Callable
 
 from palm.errors import PalmError
+from palm.journal.subscriptions import pause_in_parent
 from palm.net.children.child_main import ChildMain, ChildPipes
 from palm.net.children.external import ExternalAdapter
 from palm.net.children.process import ChildProcess
-from palm.net.children.python import PythonAdapter
+from palm.net.children.python import CONNECTION_REFUSED, PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.net.system.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, MarkCallback, Parent
@@ -98,6 +100,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     watch_own_stop_signals(SIGNALS, _on_own_signal)  # before the program can run `from os import kill`
     child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     options: ServerOptions = child.settings
+    pause_in_parent[os.getpid()] = partial(child.channel.send_event, CONNECTION_REFUSED)
 
     def make(server_class: Callable[[], object]) -> object:
         server = make_server(server_class)

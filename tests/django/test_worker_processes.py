@@ -10,10 +10,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 import palm
+from tests.conformance.test_journal_connection_limits import LimitedDatabase
 
 pytest.importorskip("django")
 
@@ -54,6 +56,17 @@ import fcntl
 LOCK = open("lock", "w")
 fcntl.flock(LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB)
 """
+QUERIES = """
+import psycopg
+from django.db import connection
+from palm.django import task
+@task
+def orm():
+    connection.cursor().execute("SELECT 1")
+@task(retries=3, backoff=0.2)
+def driver():
+    psycopg.connect(**connection.get_connection_params()).close()
+"""
 
 
 class Project:
@@ -93,6 +106,26 @@ class Project:
 def project(tmp_path: Path) -> Iterator[Project]:
     with ExitStack() as exits:
         yield Project(tmp_path, exits)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "limit", "max_age_s"), [("orm", 2, 0), ("orm", 2, 600), ("driver", 3, 0)])
+def test_task_gets_the_connection_of_its_workers_listener(project: Project, postgres_url, name, limit, max_age_s):
+    """Without a limit, the worker and its child would use two connections each."""
+    database = LimitedDatabase(postgres_url, "role")
+    database.set_limit(limit)
+    url = urlsplit(database.url)
+    login = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
+    settings = f"""
+DATABASES["default"] = dict({login}, ENGINE="django.db.backends.postgresql", CONN_MAX_AGE={max_age_s})
+OPTIONS["JOURNAL"] = {database.url!r}
+"""
+    project.start(settings=settings, queries=QUERIES)
+    project.until(lambda: True in database.which_sessions_listen())
+    with closing(palm.Client(journal=postgres_url)) as client:
+        for task in client.enqueue_many("django.run", [{"task": f"queries.{name}"}] * 3):
+            task.result(timeout=60)
+    assert "Raise the role's CONNECTION LIMIT" in project.read("log")
 
 
 @pytest.mark.long

@@ -19,12 +19,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from palm.core.message import Peer, Status
+from palm.journal.subscriptions import pause_listeners
 from palm.net.children.connection import ChildConnection
 from palm.net.system import forks
 from palm.ports.child import ChildMessages, Parent
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 from palm.wire.worker_messages import AdapterMessage, Native, Outcome
+
+CONNECTION_REFUSED = "connection_refused"
+"""The event with which a child asks for the connections of its parent's journal listeners."""
 
 
 class PythonAdapter:
@@ -93,7 +97,10 @@ class PythonAdapter:
     ) -> None:
         assert isinstance(message, Native), "a Python child makes requests through its own client"
         event, *arguments = pickle.loads(message.data)
-        getattr(parent, f"on_{event}")(*arguments)
+        if event == CONNECTION_REFUSED:
+            pause_listeners(*arguments)
+        else:
+            getattr(parent, f"on_{event}")(*arguments)
 
 
 def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:

@@ -41,6 +41,8 @@ from math import inf
 from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
 from palm.errors import PalmError
+from palm.journal.connection_limits import advice_for, reached_limit
+from palm.journal.subscriptions import pause_listeners
 from palm.messaging.core import ClientCore
 from palm.ports.journal import journal_timeout
 from palm.runtime.client.engine import ClientEngine
@@ -349,7 +351,15 @@ class Dispatcher:
         for outcome in (*_take_all(self._local.outcomes), *_take_all(self._remote.outcomes)):
             if self._django:
                 outcome = self._django.without_waits(outcome)
+            if type(outcome) is Failed:
+                self._stop_listening_if_refused(outcome.error)
             self._held.add_outcome(outcome)
+
+    def _stop_listening_if_refused(self, error: PalmError) -> None:
+        """Leave the listener's connection to the next tasks, if one has failed for lack of a connection."""
+        journal = self._core.journal
+        if journal.dialect == "postgresql" and (limit := reached_limit(error)):
+            pause_listeners(journal.url, f"{error}. {advice_for(limit)}")
 
     def _plan(self, lanes: Sequence[Lane]) -> dict[Lane, Plan]:
         """Consult the registry about the lanes whose routes begin here, unless this instance can simply run them."""
