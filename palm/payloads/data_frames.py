@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from datetime import UTC, date, timezone
 from types import NoneType
-from typing import Any
+from typing import Any, Sequence
 
 import numpy
 import pandas
@@ -28,6 +28,7 @@ def to_table(frame: Any) -> Any:
         table = pyarrow.Table.from_pandas(frame, nthreads=1)
         _check_round_trip(frame, table)
     except (pyarrow.ArrowException, OverflowError) as error:
+        _refuse_odd_categories(frame, TypeError)
         # Arrow's first argument quotes the value, and its second names the column.
         reason = error.args[1] if len(error.args) > 1 else type(error).__name__
         raise TypeError(
@@ -36,16 +37,24 @@ def to_table(frame: Any) -> Any:
     return table
 
 
-def to_frame(table: Any) -> Any:
-    """Convert a table as pyarrow does, except that columns of objects are restored, and no integer is rounded."""
-    frame = table.to_pandas(use_threads=False)
+def to_frame(table: Any, selected: Sequence[int] | None = None) -> Any:
+    """Convert a table as pyarrow does, except that columns of objects are restored, and no integer is rounded.
+
+    `selected` has the positions of the only columns to convert.
+    """
     notes = table.schema.pandas_metadata or {}
-    # The notes may be older than the table's columns, so only their names can be matched.
-    dtypes = {column.get("field_name", column["name"]): column["numpy_type"] for column in notes.get("columns", [])}
-    indexes = notes.get("index_columns", [])
-    columns = [pair for pair in zip(table.column_names, table.columns, strict=True) if pair[0] not in indexes]
-    for position, (name, column) in enumerate(columns):
-        if dtypes.get(name) == "object":  # by default, lists become arrays, and integers mixed with None become floats
+    # The notes are matched by position, so that they still apply to a column that an Arrow stage has renamed.
+    dtypes = [column["numpy_type"] for column in notes.get("columns", [])]
+    if selected is not None:
+        table, dtypes = table.select(selected), [dtypes[position] for position in selected]
+    frame = table.to_pandas(use_threads=False)
+    levels = {table.schema.get_field_index(name) for name in notes.get("index_columns", []) if isinstance(name, str)}
+    levels.discard(-1)  # the table no longer has that level of the index
+    noted_count = min([len(dtypes), *levels])  # a column after the index was added or moved there
+    columns = [column for position, column in enumerate(table.columns) if position not in levels]
+    for position, column in enumerate(columns):
+        # By default, lists become arrays, and integers mixed with None become floats.
+        if position < noted_count and dtypes[position] == "object":
             frame.isetitem(position, _as_objects(column, frame.index))
         elif _would_be_rounded(column) and isinstance(frame.dtypes.iloc[position], numpy.dtype):
             frame.isetitem(position, _with_exact_integers(column, frame.index))
@@ -62,9 +71,9 @@ def _check_round_trip(frame: Any, table: Any) -> None:
         return
     index_positions = range(len(frame.columns), table.num_columns)
     try:
-        restored = to_frame(table.select([*positions, *index_positions]))
+        restored = to_frame(table, [*positions, *index_positions])
     except TypeError:
-        _refuse_odd_categories(table, TypeError)
+        _refuse_odd_categories(frame, TypeError)
         raise
     if not has_plain_names and not restored.columns.equals(frame.columns) and len(frame.columns):
         raise ValueError("Arrow would change the column names: make them all strings")
@@ -74,19 +83,20 @@ def _check_round_trip(frame: Any, table: Any) -> None:
         before = frame.iloc[:, position]
         if _has_plain_cells(before) or after.equals(before) or _has_same_items(before, after):
             continue
-        _refuse_odd_categories(table, ValueError)
+        _refuse_odd_categories(frame, ValueError)
         raise ValueError(
             f"Arrow would change column {frame.columns.tolist()[position]!r}: give all of its values one type, or use "
             "the hint pyarrow.Table"
         )
 
 
-def _refuse_odd_categories(table: Any, error_class: type[Exception]) -> None:
-    """Name the cause if a round trip has failed because of categories, such as the intervals of `pandas.cut`."""
-    for field in table.schema:
-        if pyarrow.types.is_dictionary(field.type) and isinstance(field.type.value_type, pyarrow.BaseExtensionType):
+def _refuse_odd_categories(frame: Any, error_class: type[Exception]) -> None:
+    """Name the cause if a conversion has failed because of categories, such as the intervals of `pandas.cut`."""
+    levels = [(level.name, level.dtype) for level in getattr(frame.index, "levels", [frame.index])]
+    for name, dtype in [*frame.dtypes.items(), *levels]:
+        if isinstance(getattr(dtype, "categories", None), pandas.IntervalIndex | pandas.PeriodIndex):
             raise error_class(
-                f"Arrow would change column {field.name!r}, whose categories are {field.type.value_type.extension_name}"
+                f"Arrow would change column {name!r}, whose categories are {dtype.categories.dtype}"
                 ": make them text with .cat.rename_categories(str), or pass labels= to pandas.cut"
             ) from None
 

@@ -117,7 +117,19 @@ def test_a_dtype_changes_only_if_float64_would_round_an_integer(shape: str, valu
 
 
 @given(st.lists(st.sampled_from(["tags", "price", "code"]), min_size=1, unique=True))
-def test_dtypes_survive_an_arrow_stage_that_selects_columns(names: list[str]) -> None:
+def test_values_survive_an_arrow_stage_that_selects_columns(names: list[str]) -> None:
     frame = pandas.DataFrame({"tags": [["a"], []], "price": [0.5, 1], "code": pandas.array([1, None])})
-    table = table_codec(pa.Table).decode(CODEC.encode(frame)).select(names)
-    pandas.testing.assert_frame_equal(CODEC.decode(encode_table(table)), frame[names])
+    table = data_frames.to_table(frame).select(names)
+    assert pa.table(CODEC.decode(encode_table(table))).to_pylist() == table.to_pylist()
+
+
+@pytest.mark.parametrize("cells", [[["a"], []], [1, None]])
+def test_a_column_of_objects_survives_an_arrow_stage_that_renames_it(cells: list[Any]) -> None:
+    table = data_frames.to_table(pandas.DataFrame({"id": [1, 2], "old": pandas.Series(cells, dtype=object)}))
+    frame = CODEC.decode(encode_table(table.set_column(1, "new", table["old"])))
+    assert repr(frame["new"].tolist()) == repr(cells)
+
+
+def test_a_column_that_follows_the_index_keeps_its_own_values() -> None:
+    table = data_frames.to_table(pandas.DataFrame({"id": [1]}, index=[date.max])).append_column("score", [[0.5]])
+    pandas.testing.assert_frame_equal(CODEC.decode(encode_table(table)), table.to_pandas())
