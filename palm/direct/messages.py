@@ -41,8 +41,8 @@ class Target(Struct, frozen=True):
     partition_by: tuple[str, ...] = ()
     accepts_tables: bool = False
     """Whether the client can add returned tables to Parquet files. That of release 0.7.0 cannot."""
-    corrects_types: bool = False
-    """Whether the client rewrites files whose provisional type proves wrong. That of release 0.8.0 does not."""
+    accepts_provisional: bool = False
+    """Whether the client knows that an empty column's type may be provisional. That of release 0.8.0 does not."""
 
 
 class SpellingCounts(Struct, frozen=True):

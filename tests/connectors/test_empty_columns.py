@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from datetime import date, time
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import duckdb
 import pandas
 import pyarrow as pa
 import pyarrow.dataset
@@ -39,6 +39,12 @@ class Tips(Tables):
     def labelled(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame[["id"]].assign(tip=[None if tip != tip else "small" for tip in frame["tip"]])
 
+    def thirds(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame[["id"]].assign(count=frame["count"].astype(float) / 3)
+
+    def thirds_in_arrow(self, frame: pandas.DataFrame) -> pa.Table:
+        return pa.Table.from_pandas(self.thirds(frame)).replace_schema_metadata()
+
     def doubled(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame.assign(twice=2 * frame["tip"])
 
@@ -61,7 +67,7 @@ def run_nights(client: Client, folder: Path, nights: Any, route: Any, sink: File
 
 
 def warnings_in(caplog: Any) -> list[str]:
-    return [message for message in caplog.messages if "lack the column" in message]
+    return [message for message in caplog.messages if "the earlier files" in message or "lack the column" in message]
 
 
 @both_kinds
@@ -102,25 +108,48 @@ def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypat
     run_nights(start(sim, tmp_path), tmp_path, nights, "tips.labelled", sink, direct)
     files = list(map(str, tmp_path.glob("out/**/*.parquet")))
     types = {pq.read_schema(file).field("tip").type for file in files}
-    assert len(types) == 1 and warnings_in(caplog) == []
-    assert duckdb.read_parquet(files).order("tip NULLS FIRST")["tip"].fetchall() == [(None,), ("small",)]
+    assert ["may convert" in warning for warning in warnings_in(caplog)] == [True] * (len(types) - 1)
+    assert set(pq.read_table(tmp_path / "out", schema=pa.schema({"tip": "string"}))["tip"].to_pylist()) == {
+        None,
+        "small",
+    }
 
 
-def test_a_client_that_cannot_correct_a_type_gets_none(sim, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("palm.direct.client.publisher.Target", lambda corrects_types, **fields: Target(**fields))
+def test_a_client_of_an_earlier_release_gets_no_provisional_type(sim, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("palm.direct.client.publisher.Target", lambda accepts_provisional, **fields: Target(**fields))
     sink = Files(tmp_path / "out/{id}.parquet")
     run_nights(start(sim, tmp_path), tmp_path, [[EMPTY]], "tips.labelled", sink, direct=True)
     assert pq.read_table(tmp_path / "out")["tip"].type == pa.null()
 
 
-def test_files_that_cannot_be_retyped_get_a_warning(sim, tmp_path, caplog, monkeypatch) -> None:
-    def deny(*arguments: Any) -> None:
-        raise PermissionError
+@both_kinds
+@pytest.mark.parametrize("is_retry", [False, True])
+@pytest.mark.parametrize(("function", "warnings"), [("thirds", 1), ("thirds_in_arrow", 0)])
+def test_a_wrong_type_changes_no_published_file(
+    sim, tmp_path, caplog, monkeypatch, direct, is_retry, function, warnings
+):
+    client, out = start(sim, tmp_path), tmp_path / "out"
+    source, sink = Files(tmp_path / "*.parquet", incremental=not is_retry), Files(out / "{id}.parquet")
+    run = partial(client.run, "job", source, ["tips.picky", f"tips.{function}"], into=sink, direct=direct)
+    add_values = partial(pq.write_table, FULL.append_column("id", [[1]]), tmp_path / "1.parquet")
+    pq.write_table(EMPTY.append_column("id", [[0]]), tmp_path / "0.parquet")
+    if is_retry:
+        add_values()
+    monkeypatch.setattr(Tables, "refused", 1)
+    run()
+    [file] = out.glob("*.parquet")
+    published = file.read_bytes()
 
-    monkeypatch.setattr("palm.connectors.files.formats.parquet_writer.cast_file", deny)
-    sink = Files(tmp_path / "out/{id}.parquet")
-    run_nights(start(sim, tmp_path), tmp_path, [[EMPTY], [FULL]], "tips.labelled", sink, direct=False)
-    assert len(warnings_in(caplog)) == 1
+    monkeypatch.setattr(Tables, "refused", -1)
+    if is_retry:
+        client.named_jobs.retry("job")
+    else:
+        add_values()
+    run()
+    assert file.read_bytes() == published
+    assert ["'count' (int64, now double)" in warning for warning in warnings_in(caplog)] == [True] * warnings
+    schema = pa.schema({"count": "double"}) if warnings else None
+    assert pandas.read_parquet(out, schema=schema)["count"].sum() == 1 / 3
 
 
 @both_kinds

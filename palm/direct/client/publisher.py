@@ -105,7 +105,7 @@ def _target_for(opened: _OpenSink) -> Target:
         schema=opened.schema,
         partition_by=FilesInternals(opened.files).write_options.partition_by,
         accepts_tables=True,
-        corrects_types=True,
+        accepts_provisional=True,
     )
 
 

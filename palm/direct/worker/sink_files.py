@@ -209,7 +209,7 @@ class SinkFiles:
         else:
             tables, partitions = split_results(self._partitioner, output)
         if tables:
-            source_types = self._types.arrow_types if self.target.corrects_types else None
+            source_types = self._types.arrow_types if self.target.accepts_provisional else None
             schema, tables = fit_tables(self._schema, tables, source_types)
             self._add_tables(schema, tables, partitions)
 

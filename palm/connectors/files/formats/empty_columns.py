@@ -59,25 +59,6 @@ def unsettled(schema: Any) -> Any:
     return pyarrow.schema(field.with_type(pyarrow.null()) if is_provisional(field) else field for field in schema)
 
 
-def is_misleading(field: ArrowField, schema: Any) -> bool:
-    """Whether a file's field has a provisional type to which readers would convert the values of `schema`."""
-    if not is_provisional(field) or field.name not in schema.names:
-        return False
-    later = schema.field(field.name).type
-    return bool(field.type != later and [field.type, later] != [pyarrow.string(), pyarrow.large_string()])
-
-
-def retyped(field: ArrowField, schema: Any) -> ArrowField:
-    """Correct a misleading field. It stays provisional, because after a crash another type may settle the column."""
-    if not is_misleading(field, schema):
-        return field
-    later = schema.field(field.name).type
-    if not _can_hold_nulls(later):
-        later = _type_in_results(later)
-    arrow_type = later if _can_hold_nulls(later) else pyarrow.null()
-    return field.with_type(arrow_type).with_metadata({_PROVISIONAL: _encode(arrow_type)})
-
-
 def _type_in_results(source_type: ArrowType) -> ArrowType:
     """Make the changes that the column's later values undergo in a data frame."""
     if pyarrow.types.is_fixed_size_list(source_type) or pyarrow.types.is_large_list(source_type):

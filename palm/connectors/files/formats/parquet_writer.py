@@ -6,7 +6,6 @@ import io
 import logging
 import re
 import zlib
-from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, BinaryIO, Callable, Container, Iterable, NamedTuple
@@ -18,19 +17,13 @@ from palm.connectors.files.formats.arrow_columns import completed, written_type
 from palm.connectors.files.formats.arrow_lines import NATIVE_KINDS, VECTOR, parse_lines
 from palm.connectors.files.formats.column_survey import ColumnSurvey
 from palm.connectors.files.formats.csv_writer import Rows
-from palm.connectors.files.formats.empty_columns import is_misleading, is_provisional, retyped
+from palm.connectors.files.formats.empty_columns import is_provisional
 from palm.connectors.files.formats.line_batches import batches_of_lines, decode_typed_rows, typed_batches
 from palm.connectors.files.formats.parquet import read_parquet
 from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
-from palm.connectors.files.formats.table_schema import (
-    allowing_nulls_of,
-    cast_exactly,
-    extended,
-    fit_tables,
-    written_schema,
-)
+from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -44,6 +37,11 @@ Batches = Iterable[tuple[Rows, ColumnType]]
 
 _DOUBTFUL_ZERO = re.compile(rb"-(?:0|(?<=[eE]-)\d{3,})\s*[,}]")
 """Matches -0 and numbers that may be too small for a float, which pyarrow's parser reads differently from Python."""
+
+_TYPED_TABLE_REMEDY = (
+    "always return a pyarrow.Table that has the column, with a type "
+    "(after Table.from_pandas, call replace_schema_metadata())"
+)
 
 
 def choose_schema(batches: Batches, *, is_final: bool = True, dicts: Container[str] = ()) -> Schema:
@@ -75,14 +73,6 @@ def write_tables(file: BinaryIO, schema: Schema, tables: Iterable[Any]) -> None:
             group = next(groups, None)
 
 
-def cast_file(location: Location, scratch: str, name: str, schema: Schema) -> None:
-    """Replace a file atomically with one of this schema. Raises ResultRejected if a value would change."""
-    with location.open_for_writing(name, scratch, compress_as=name) as new, location.open_for_reading(name) as file:
-        reader = pyarrow.parquet.ParquetFile(file)
-        groups = (reader.read_row_group(index, use_threads=False) for index in range(reader.num_row_groups))
-        write_tables(new, schema, (cast_exactly(group, schema) for group in groups))
-
-
 class WrittenFiles(NamedTuple):
     """The files that a job has written to a folder. `list_names` finds them, and `scratch` is the sink's directory."""
 
@@ -99,14 +89,6 @@ class WrittenFiles(NamedTuple):
             with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
                 write_parquet(file, schema, self._read(name))
 
-    def retype_empty_columns(self, schema: Schema) -> None:
-        """Rewrite the files whose provisional types differ from `schema`."""
-        for name in self.list_names():
-            with self.location.open_for_reading(name) as file:
-                old = pyarrow.parquet.read_schema(file)
-            if any(is_misleading(field, schema) for field in old):
-                cast_file(self.location, self.scratch, name, pyarrow.schema(retyped(field, schema) for field in old))
-
     def _read(self, name: str) -> Batches:
         with self.location.open_for_reading(name) as file:
             yield from read_parquet(file, self.types)
@@ -117,7 +99,7 @@ class FolderSchema:
 
     Readers of a folder take the schema of its first file, and convert the other files to it. A column's type therefore
     never changes once the column has had a value. The hint `datetime` leaves one detail to the first value:
-    if that has a time zone, the earlier files are written again with it. So are those with a wrong provisional type.
+    if that has a time zone, the earlier files are written again with it.
     """
 
     def __init__(self, job: JobContext, url: str) -> None:
@@ -178,12 +160,20 @@ class FolderSchema:
             files.rewrite_all(written)
             return
         changed = [field.name for field in written if earlier.get(field.name) != field.type]
-        if misleading := [field.name for field in written_schema(stored) if is_misleading(field, written)]:
-            with suppress(OSError, ResultRejected, pyarrow.ArrowException):  # the files may be archived or write-only
-                files.retype_empty_columns(written)
-                changed = [name for name in changed if name not in misleading]
-        if changed:
-            self._warn_of_changed_columns(changed)
+        # These files are not rewritten, because an incremental job that has read them would report them as changed.
+        mistyped = [field.name for field in written_schema(stored) if field.name in changed and is_provisional(field)]
+        describe = partial(self._describe_wrong_types, earlier, written)
+        self._job.warnings.warn_of_all(f"provisional types of {self._url}", mistyped, describe)
+        if lacking := [name for name in changed if name not in mistyped]:
+            self._warn_of_changed_columns(lacking)
+
+    def _describe_wrong_types(self, earlier: dict[str, Any], written: Schema, columns: list[str]) -> str:
+        changes = " and ".join(f"{name!r} ({earlier[name]}, now {written.field(name).type})" for name in columns)
+        return (
+            f"the earlier files of {self._url} have no values and the source's type in the column {changes}, so "
+            "readers may convert the new values to the old type: read the folder with the new type, as in "
+            f"pandas.read_parquet(folder, schema=...), or start a new job in a new folder and {_TYPED_TABLE_REMEDY}"
+        )
 
     def _has_table_results(self) -> bool:
         return self._job.types is not None and self._job.types.returns_tables()
@@ -196,11 +186,7 @@ class FolderSchema:
             logging.getLogger("palm.client").warning("%s", self._describe_difference(remedy, columns))
 
     def _warn_of_differing_tables(self, columns: list[str]) -> None:
-        remedy = (
-            "always return a pyarrow.Table that has the column, with a type "
-            "(after Table.from_pandas, call replace_schema_metadata())"
-        )
-        describe = partial(self._describe_difference, remedy)
+        describe = partial(self._describe_difference, _TYPED_TABLE_REMEDY)
         self._job.warnings.warn_of_all(f"differing files of {self._url}", columns, describe)
 
     def _describe_difference(self, remedy: str, columns: list[str]) -> str:

@@ -15,8 +15,8 @@ from typing import Callable, Sequence
 import pyarrow.parquet
 
 from palm.connectors.files.formats.empty_columns import as_written, unsettled
-from palm.connectors.files.formats.parquet_writer import cast_file
-from palm.connectors.files.formats.table_schema import Schema, extended
+from palm.connectors.files.formats.parquet_writer import write_tables
+from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended
 from palm.connectors.files.storage.concurrency import for_each
 from palm.connectors.files.storage.downloads import download
 from palm.connectors.files.storage.first_readable import AllArchived, read_first
@@ -101,7 +101,10 @@ def _rewrite_all(location: Location, scratch: str, schemas: dict[str, Schema], l
 
 def _rewrite(location: Location, scratch: str, name: str, schema: Schema) -> None:
     try:
-        cast_file(location, scratch, name, schema)
+        with location.open_for_writing(name, scratch, compress_as=name) as new, location.open_for_reading(name) as file:
+            reader = pyarrow.parquet.ParquetFile(file)
+            groups = (reader.read_row_group(index, use_threads=False) for index in range(reader.num_row_groups))
+            write_tables(new, schema, (cast_exactly(group, schema) for group in groups))
     except ResultRejected as error:
         raise ConnectorError(
             f"the new rows do not fit the partitions of {location.url} that stay, so the old output stays whole: "
