@@ -45,6 +45,9 @@ class Tips(Tables):
     def thirds_in_arrow(self, frame: pandas.DataFrame) -> pa.Table:
         return pa.Table.from_pandas(self.thirds(frame)).replace_schema_metadata()
 
+    def row(self, row: dict[str, Any]) -> dict[str, Any]:
+        return row
+
     def doubled(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame.assign(twice=2 * frame["tip"])
 
@@ -150,6 +153,33 @@ def test_a_wrong_type_changes_no_published_file(
     assert ["'count' (int64, now double)" in warning for warning in warnings_in(caplog)] == [True] * warnings
     schema = pa.schema({"count": "double"}) if warnings else None
     assert pandas.read_parquet(out, schema=schema)["count"].sum() == 1 / 3
+
+
+@both_kinds
+@pytest.mark.parametrize("function", ["frame", "same", "parse", "row"])
+def test_a_provisional_type_settles_nothing_in_the_next_layer(sim, tmp_path, direct, function) -> None:
+    client = start(sim, tmp_path)
+    layers = [("in", "thirds", "bronze"), ("bronze", function, "silver")]
+    (tmp_path / "in").mkdir()
+    for id, table in enumerate([EMPTY, FULL]):
+        pq.write_table(table.append_column("id", [[id]]), tmp_path / f"in/{id}.parquet")
+        for folder, stage, name in layers:
+            source = Files(tmp_path / folder / "*.parquet", incremental=True, chunk=1 if stage == "parse" else None)
+            sink = Files(tmp_path / name / "{id}.parquet")
+            assert list(client.run(name, source, f"tips.{stage}", into=sink, direct=direct).failures()) == []
+    columns = [pq.read_table(file)["count"] for file in tmp_path.glob("silver/*.parquet")]
+    assert {column[0].as_py() for column in columns} == {None, 1 / 3}
+    assert function == "row" or pa.null() not in [column.type for column in columns]
+
+
+def test_a_compacted_file_keeps_its_values_despite_the_note_of_its_first_part(sim, tmp_path) -> None:
+    client = start(sim, tmp_path)
+    run_nights(client, tmp_path, [[EMPTY], [FULL]], "tips.frame", Files(tmp_path / "out/{id}.parquet"), direct=False)
+    compacted = pq.read_table(tmp_path / "out")
+    assert compacted.field("tip").metadata
+    pq.write_table(compacted, tmp_path / "all.parquet", row_group_size=1)
+    client.run("copy", Files(tmp_path / "all.parquet", chunk=1), "tips.same", into=Files(tmp_path / "copy.parquet"))
+    assert pq.read_table(tmp_path / "copy.parquet").sort_by("id").equals(compacted)
 
 
 @both_kinds

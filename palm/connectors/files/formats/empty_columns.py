@@ -28,7 +28,8 @@ _PROVISIONAL = b"palm:provisional"
 def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
     """Return the types of those columns of a source's chunk that have one, and are not `known`."""
     fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in known]
-    return {field.name: _encode(field.type) for field in fields if not pyarrow.types.is_null(field.type)}
+    typed = [field for field in map(as_written, fields) if not pyarrow.types.is_null(field.type)]
+    return {field.name: _encode(field.type) for field in typed}
 
 
 def with_provisional_type(field: ArrowField, source_types: Mapping[str, bytes]) -> ArrowField:

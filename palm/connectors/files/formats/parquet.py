@@ -73,7 +73,7 @@ class ParquetRows:
         """The batches that the next chunk may need. `_recent_end` is the number of the row after them."""
         self._recent_end = 0
         self._columns = _Columns(self._file.schema, job_types.payload)
-        self.types = self._columns.types
+        self.types = self._columns.types | dict.fromkeys(self._file.untyped_columns)
         self._records: Iterator[bytes | Unreadable] | None = None
         self._chunks: Any = None
 
@@ -103,8 +103,11 @@ class ParquetRows:
         if stop_row is not None:
             count = min(count, stop_row - self._next_row)
         table = self._chunks.take(count, size_bytes)
-        self._next_row += 0 if table is None else len(table)
-        return table
+        if table is None:
+            return None
+        self._next_row += len(table)
+        # This changes the size, so it follows the choice of the chunk's end, on which all releases must agree.
+        return self._file.without_provisional_types(table)
 
     def gives_wide_tables(self) -> bool:
         return self._column_count >= _MIN_WIDE_COLUMNS and self._job_types.takes_tables()
@@ -144,7 +147,7 @@ class ParquetRows:
 
     def last_rows(self, count: int) -> Any:
         """Return the rows that `read` has returned last, as an Arrow table."""
-        table = import_pyarrow().Table.from_batches(self._recent)
+        table = self._file.without_provisional_types(import_pyarrow().Table.from_batches(self._recent))
         del self._recent[:-1]
         return table.slice(len(table) - (self._recent_end - self._next_row) - count, count)
 

@@ -15,9 +15,12 @@ from typing import Any, BinaryIO, Collection, Iterable, Iterator, Sequence
 
 import pyarrow.parquet
 
+from palm.connectors.files.formats.empty_columns import is_provisional
 from palm.connectors.files.storage.column_file import ColumnFile
 from palm.connectors.files.storage.column_plan import STRIPE_BYTES, ColumnChunk
 from palm.errors import BadRequest
+
+_EMPTY_BATCH_ROWS = 4096
 
 _open = partial(pyarrow.parquet.ParquetFile, pre_buffer=False, buffer_size=STRIPE_BYTES)
 
@@ -28,6 +31,7 @@ class ParquetFile:
     Attributes:
         schema: The Arrow schema of the batches.
         row_groups: The rows of each row group.
+        untyped_columns: The columns that a job has written without values, and with a provisional type.
     """
 
     def __init__(
@@ -51,6 +55,14 @@ class ParquetFile:
         self.schema = self._parquet.schema_arrow
         if self._names is not None:
             self.schema = pyarrow.schema(map(self.schema.field, self._names))
+        self.untyped_columns = self._find_untyped_columns()
+
+    def without_provisional_types(self, table: Any) -> Any:
+        """Give `untyped_columns` the null type in rows of this file, so that they settle nothing in the next sink."""
+        for name in self.untyped_columns:
+            field = table.field(name).with_type(pyarrow.null())
+            table = table.set_column(table.schema.get_field_index(name), field, pyarrow.nulls(len(table)))
+        return table
 
     def batches(self, wanted: range, batch_rows: int) -> Iterator[Any]:
         """Yield the rows from the first of `wanted` to the end of the file. Those after `wanted` may be slow to get."""
@@ -111,6 +123,20 @@ class ParquetFile:
     def _report_progress(self, next_row: int) -> None:
         if isinstance(self._file, ColumnFile):
             self._file.next_row = next_row
+
+    def _find_untyped_columns(self) -> list[str]:
+        """Read the columns that are noted as provisional, because a compacted file may have the note and values."""
+        names = [field.name for field in self.schema if is_provisional(field)]
+        names = [name for name in names if self.schema.get_field_index(name) >= 0]  # -1 for a duplicate
+        if not names:
+            return []
+        paths = self._parquet.reader.column_paths
+        self._announce([leaf for leaf in self._leaves if paths[leaf][0] in names], range(self.row_count))
+        for batch in self._parquet.iter_batches(_EMPTY_BATCH_ROWS, columns=names, use_threads=False):
+            names = [name for name in names if batch[name].null_count == len(batch)]
+            if not names:
+                break
+        return names
 
     def _choose_int96_unit(self) -> None:
         """Use a unit that holds all the INT96 timestamps, which Spark and Hive write.
