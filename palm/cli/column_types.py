@@ -20,6 +20,6 @@ def column_types(text: str) -> list[tuple[str, type]]:
     pairs = []
     for column, name in _ENTRY.findall(text):
         if name.lower() not in TYPES:
-            raise argparse.ArgumentTypeError(f"the type of {column!r} is {name!r}: use one of {', '.join(TYPES)}")
+            raise argparse.ArgumentTypeError(f"{column!r} has an unknown type: use one of {', '.join(TYPES)}")
         pairs.append((column, TYPES[name.lower()]))
     return pairs

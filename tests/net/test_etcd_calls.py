@@ -449,7 +449,7 @@ async def test_rule_14_silent_endpoint_raises_timeout(one: Cluster, proxy: Proxy
     async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
         await registry.get(PREFIX)
         proxy.stall()
-        message = f"Put within 0.6 s.*{proxy.endpoint} .no answer.*timeout_s"
+        message = f"Put within 0.6 s.*{proxy.endpoint} .no answer.*check its quorum"
         with pytest.raises(RegistryTimeout, match=message), timeout_of(registry, 0.6):
             await registry.put(PREFIX + "k", b"")
 

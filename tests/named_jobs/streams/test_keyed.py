@@ -119,9 +119,9 @@ def test_commit_waits_until_the_next_batch_has_been_sent(monkeypatch) -> None:
 
     commit, was_preparing = runner._commit, []
 
-    def logged_commit(shared, claim) -> None:
+    def logged_commit(shared, *arguments) -> None:
         was_preparing.append(shared.outcome_queue.is_preparing)
-        commit(shared, claim)
+        commit(shared, *arguments)
 
     monkeypatch.setattr(runner, "_commit", logged_commit)
     with simulate(Slow, name="slow") as sim:
