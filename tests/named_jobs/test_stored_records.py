@@ -17,6 +17,8 @@ from palm.named_jobs.stored_records import (
 from palm.wire.source_record import NO_RECORD
 
 NO_TOTALS = {"files": 0, "rows": 0, "sent": 0, "retries": 0}
+RELEASED_RUNS = {"files": 0, "rows": 0, "last": NO_TOTALS, "before_last": NO_TOTALS, "finisher": ""}
+"""The keys that 0.8.0 writes. It ignores any others."""
 
 
 def plain(value):
@@ -40,8 +42,12 @@ def test_released_kinds_keep_their_numbers():
         (OffsetRange(Offset(1, 2), Offset(3, 4)), [[1, 2], [3, 4]]),
         (ReductionHistory(None), {"earlier_keys": None, "kept": [], "failed_messages": [], "counted": []}),
         (FinishedFile(1, 2, "v"), [1, 2, "v"]),
-        (IncrementalRuns(), {"files": 0, "rows": 0, "last": NO_TOTALS, "before_last": NO_TOTALS, "finisher": ""}),
+        (IncrementalRuns(), RELEASED_RUNS | {"oldest_input": None, "oldest_retriable": None}),
     ],
 )
 def test_record_has_its_stored_format(record, stored):
     assert plain(record) == stored
+
+
+def test_runs_of_an_earlier_release_can_be_read():
+    assert msgspec.convert(RELEASED_RUNS, IncrementalRuns) == IncrementalRuns()
