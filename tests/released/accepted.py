@@ -179,8 +179,20 @@ DELETES_IN_BULK = Difference(
     "0.8.0 sent a request for each file, during which readers saw both versions. Its test waits for such a request.",
     ("tests/connectors/test_nights_on_s3.py::test_nightly_load_with_kills_and_a_corrected_partition",),
 )
+LARGE_DIRECT_TABLES = Difference(
+    "a table in a direct job may exceed the limit for messages",
+    "0.8.0 failed a chunk for the size of a message that it would never have sent.",
+    ("tests/connectors/test_tables.py::test_an_oversized_table_names_a_remedy_that_works[True]",),
+)
+ETCD_TIMEOUT_ADVICE = Difference(
+    "a timeout of etcd does not advise raising `timeout_s`",
+    "0.8.0 advised an option that users do not have.",
+    ("tests/net/test_etcd_calls.py::test_rule_14_silent_endpoint_raises_timeout",),
+)
 
 ACCEPTED = (
+    LARGE_DIRECT_TABLES,
+    ETCD_TIMEOUT_ADVICE,
     DELETES_IN_BULK,
     SNOOZES_TAKE_TURNS,
     ROLLBACK_DROPS_CHECKPOINT,
