@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import inspect
+import logging
 import os
 import re
 import shlex
@@ -73,6 +74,20 @@ def remove_sandbox() -> Iterator[None]:
         with sandbox.installed():
             pass
     assert inspect.isbuiltin(time.time), "a test in this file left a simulation open"
+
+
+def log_levels() -> dict[str, int]:
+    """Return the levels that are set on the root logger and on PALM's loggers."""
+    names = [name for name in list(logging.root.manager.loggerDict) if name.partition(".")[0] == "palm"]
+    return {logger.name: logger.level for logger in map(logging.getLogger, ["", *names]) if logger.level}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def unchanged_log_levels() -> Iterator[None]:
+    """Fail the file that changes a level, instead of a later one whose `caplog` gets other records as a result."""
+    before = log_levels()
+    yield
+    assert log_levels() == before, "a test in this file did not restore the level of a logger"
 
 
 _hidden_modules: dict[str, ModuleType] = {}

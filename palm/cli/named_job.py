@@ -192,6 +192,7 @@ def _showing(topic: str) -> Iterator[None]:
     """Print the progress of a direct job or of a final merge, and the counts of an incremental run."""
     logger, handler = logging.getLogger(f"palm.client.{topic}"), logging.StreamHandler()
     handler.setFormatter(logging.Formatter("palm job: %(message)s"))
+    previous_level = logger.level
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)
     logger.propagate = False  # the root logger's handler would print each line again
@@ -199,6 +200,7 @@ def _showing(topic: str) -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(handler)
+        logger.setLevel(previous_level)
         logger.propagate = True
 
 
