@@ -43,12 +43,14 @@ CHANGES = {
     "connections": (
         """{id: die, at: 2500ms, do: crash, who: "count[1]", memory: lost}
   - {id: back, at: 4500ms,""",
-        """{id: stuck, after: {step: once, plus: 0s}, do: freeze, who: "count[1]", for: 2s}
-  - {id: die, after: {step: stuck, plus: 1500ms}, do: crash, who: "count[1]", memory: lost}
-  - {id: back, after: {step: die, plus: 2s},""",
+        """{id: stuck, after: {step: again, plus: 1s}, do: freeze, who: count, for: 2s}
+  - {id: die, after: {step: stuck, plus: 1500ms}, do: crash, who: count, memory: lost}
+  - {id: back, after: {step: die, plus: 100ms},""",
     )
 }
-"""With so few messages, there may be none in flight at a fault. An instance that freezes before it crashes has some."""
+"""With so few messages, there may be none in flight at a fault. So all instances freeze before they crash, and do so
+after they have reconnected from the resets, to hold the messages that are sent in between.
+"""
 
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
