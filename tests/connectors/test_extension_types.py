@@ -82,6 +82,14 @@ def test_days_do_not_become_months_or_numbers_in_parquet(is_registered: bool) ->
             fit_tables(None, [first, days])
 
 
+@pytest.mark.parametrize("is_registered", [False, True])
+def test_the_number_of_a_period_fits_its_column(is_registered: bool) -> None:
+    """A function of rows gets a period as its number, and so does an Arrow function in a worker without pandas."""
+    months = table_of_periods(["2026-03"], "M", is_registered=is_registered)
+    _, [table] = fit_tables(months.schema, [pa.table({"x": [674]})])
+    assert values_in(table) == ["2026-03"]
+
+
 def test_a_writer_without_pandas_rejects_periods(monkeypatch: pytest.MonkeyPatch) -> None:
     table = table_of_periods(["2026-03"], "M", is_registered=False)
     monkeypatch.setitem(sys.modules, "pandas", None)

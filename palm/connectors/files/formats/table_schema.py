@@ -81,7 +81,7 @@ def cast_exactly(table: Any, schema: Schema) -> Any:
         column = table[field.name] if field.name in present else pyarrow.nulls(len(table))
         if column.null_count == len(column):
             column = pyarrow.nulls(len(column), field.type)
-        elif frequency_of(table.field(field.name)) != frequency_of(field):  # a cast would keep only their numbers
+        elif frequency_of(table.field(field.name)) not in (None, frequency_of(field)):  # a cast keeps only the numbers
             raise ResultRejected(
                 f"the column {field.name!r} must have periods of one frequency in all results, or in none: cast the "
                 "column to one type in the function"
