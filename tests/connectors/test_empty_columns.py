@@ -45,6 +45,9 @@ class Tips(Tables):
     def thirds_in_arrow(self, frame: pandas.DataFrame) -> pa.Table:
         return pa.Table.from_pandas(self.thirds(frame)).replace_schema_metadata()
 
+    def parsed(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame.assign(count=pandas.to_numeric(frame["count"]).astype(float))
+
     def row(self, row: dict[str, Any]) -> dict[str, Any]:
         return row
 
@@ -201,3 +204,14 @@ def test_a_direct_job_warns_of_a_new_column_that_starts_empty(sim, tmp_path, cap
     source, sink = Files(tmp_path / "in.parquet", chunk=1), Files(tmp_path / "out/{id}.parquet")
     start(sim, tmp_path).run("job", source, f"tips.{function}", into=sink, direct=True)
     assert ["'twice'" in warning for warning in warnings_in(caplog)] == [True] * warnings
+
+
+def test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions(sim, tmp_path, caplog) -> None:
+    client, sink = start(sim, tmp_path), Files(tmp_path / "out/{id}.parquet", partition_by="id", replace=True)
+    for id, count in enumerate(["", "6"]):
+        (tmp_path / f"{id}.csv").write_text(f"id,count\n{id},{count}\n")
+        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv"), "tips.parsed", into=sink)
+    [warning] = [message for message in caplog.messages if "the other partitions" in message]
+    assert "'count' (string, now double)" in warning and "union_by_name" not in warning
+    frame = pandas.read_parquet(tmp_path / "out", schema=pa.schema({"count": "double"}))
+    assert frame["count"].dropna().tolist() == [6]

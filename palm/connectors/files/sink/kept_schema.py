@@ -14,7 +14,7 @@ from typing import Callable, Sequence
 
 import pyarrow.parquet
 
-from palm.connectors.files.formats.empty_columns import as_written, unsettled
+from palm.connectors.files.formats.empty_columns import as_written, is_provisional, unsettled
 from palm.connectors.files.formats.parquet_writer import write_tables
 from palm.connectors.files.formats.table_schema import Schema, cast_exactly, extended
 from palm.connectors.files.storage.concurrency import for_each
@@ -47,20 +47,34 @@ def match_kept_schema(
     schemas = for_each(location, lambda name: _schema_of(location, name, listed.get(name)), staged)
     new_schemas: dict[str, Schema] = {}
     old_types = _types_of(old)
-    changed: dict[str, None] = {}
+    changed: dict[str, object] = {}
     for name, schema in zip(staged, schemas, strict=True):
         fields = extended(unsettled(old), unsettled(schema))
         shared = pyarrow.schema(as_written(field).with_nullable(True) for field in fields)
         if _types_of(shared) != _types_of(schema):
             new_schemas[name] = shared
-        changed |= {field.name: None for field in shared if old_types.get(field.name) != field.type}
+        changed |= {field.name: field.type for field in shared if old_types.get(field.name) != field.type}
     _rewrite_all(location, scratch, new_schemas, listed)
-    if changed and of_others is not None:  # `FolderSchema` reports how the job's own files differ
+    if of_others is not None:  # `FolderSchema` reports how the job's own files differ
+        _warn_of_changed_columns(location, of_others, changed)
+
+
+def _warn_of_changed_columns(location: Location, old: Schema, new_types: dict[str, object]) -> None:
+    mistyped = {field.name: field.type for field in old if field.name in new_types and is_provisional(field)}
+    if mistyped:  # merging the schemas does not help, because text and numbers merge as text
+        log.warning(
+            "the other partitions of %s have no values and the source's type in the column %s, so readers may convert "
+            "the new values to the old type: read the folder with the new type, as in "
+            "pandas.read_parquet(folder, schema=...)",
+            location.url,
+            " and ".join(f"{name!r} ({old_type}, now {new_types[name]})" for name, old_type in mistyped.items()),
+        )
+    if lacking := [name for name in new_types if name not in mistyped]:
         log.warning(
             "the other partitions of %s lack the column %s or its type: read the folder with an option that merges "
             "schemas, such as DuckDB's union_by_name",
             location.url,
-            " and ".join(map(repr, changed)),
+            " and ".join(map(repr, lacking)),
         )
 
 
