@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import duckdb
 import pandas
 import pyarrow as pa
 import pyarrow.dataset
@@ -47,6 +48,9 @@ class Tips(Tables):
 
     def parsed(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame.assign(count=pandas.to_numeric(frame["count"]).astype(float))
+
+    def parsed_by_cell(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame.assign(count=[float(cell) if cell else None for cell in frame["count"]])
 
     def row(self, row: dict[str, Any]) -> dict[str, Any]:
         return row
@@ -210,8 +214,37 @@ def test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions(sim
     client, sink = start(sim, tmp_path), Files(tmp_path / "out/{id}.parquet", partition_by="id", replace=True)
     for id, count in enumerate(["", "6"]):
         (tmp_path / f"{id}.csv").write_text(f"id,count\n{id},{count}\n")
-        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv"), "tips.parsed", into=sink)
+        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv", types={"count": str}), "tips.parsed", into=sink)
     [warning] = [message for message in caplog.messages if "the other partitions" in message]
     assert "'count' (string, now double)" in warning and "union_by_name" not in warning
     frame = pandas.read_parquet(tmp_path / "out", schema=pa.schema({"count": "double"}))
     assert frame["count"].dropna().tolist() == [6]
+
+
+def run_csv_nights(client: Client, folder: Path, cells: list[str], route: str, direct: bool, **options: Any) -> None:
+    for id, cell in enumerate(cells):
+        (folder / f"{id}.csv").write_text(f"id,count\n{id},{cell}\n")
+        source = Files(folder / "*.csv", incremental=True, **options)
+        client.run("job", source, route, into=Files(folder / "out/{id}.parquet"), direct=direct)
+
+
+@both_kinds
+@settings(max_examples=scaled(6), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@given(cells=st.permutations(["", "19.99", "5"]), function=st.sampled_from(["parsed", "parsed_by_cell"]))
+@example(cells=["", "19.99", "5"], function="parsed")
+def test_numbers_parsed_from_csv_do_not_merge_as_text(direct, cells, function) -> None:
+    with TemporaryDirectory() as name:
+        with Simulation(seed=1) as sim:
+            run_csv_nights(start(sim, Path(name)), Path(name), cells, f"tips.{function}", direct)
+        with duckdb.connect() as database:
+            merged = database.read_parquet(f"{name}/out/*.parquet", union_by_name=True)
+            assert merged.max("count").fetchall() == [(19.99,)]
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    ("function", "options", "last"), [("parsed", {"types": {"count": float}}, 1.5), ("frame", {}, "1.5")]
+)
+def test_a_declared_or_unchanged_csv_column_may_start_empty(sim, tmp_path, direct, function, options, last) -> None:
+    run_csv_nights(start(sim, tmp_path), tmp_path, ["", "1.5"], f"tips.{function}", direct, **options)
+    assert pq.read_table(tmp_path / "out").sort_by("id")["count"][-1].as_py() == last

@@ -25,9 +25,9 @@ _PROVISIONAL = b"palm:provisional"
 """The metadata key for the encoded type. A file keeps it, so that a replacement knows that the type is not binding."""
 
 
-def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
-    """Return the types of those columns of a source's chunk that have one, and are not `known`."""
-    fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in known]
+def encode_new_types(table: Any, skipped: Container[str]) -> dict[str, bytes]:
+    """Return the types of those columns of a source's chunk that have one, and are not `skipped`."""
+    fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in skipped]
     typed = [field for field in map(as_written, fields) if not pyarrow.types.is_null(field.type)]
     return {field.name: _encode(field.type) for field in typed}
 
