@@ -52,6 +52,9 @@ class Tips(Tables):
     def parsed_by_cell(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame.assign(count=[float(cell) if cell else None for cell in frame["count"]])
 
+    def rebuilt(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame.assign(count=[cell or None for cell in frame["count"]]).astype({"count": "string"})
+
     def row(self, row: dict[str, Any]) -> dict[str, Any]:
         return row
 
@@ -214,28 +217,36 @@ def test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions(sim
     client, sink = start(sim, tmp_path), Files(tmp_path / "out/{id}.parquet", partition_by="id", replace=True)
     for id, count in enumerate(["", "6"]):
         (tmp_path / f"{id}.csv").write_text(f"id,count\n{id},{count}\n")
-        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv", types={"count": str}), "tips.parsed", into=sink)
+        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv", types={"count": int}), "tips.parsed", into=sink)
     [warning] = [message for message in caplog.messages if "the other partitions" in message]
-    assert "'count' (string, now double)" in warning and "union_by_name" not in warning
+    assert "'count' (int64, now double)" in warning and "union_by_name" not in warning
     frame = pandas.read_parquet(tmp_path / "out", schema=pa.schema({"count": "double"}))
     assert frame["count"].dropna().tolist() == [6]
 
 
-def run_csv_nights(client: Client, folder: Path, cells: list[str], route: str, direct: bool, **options: Any) -> None:
+def run_text_nights(sim, folder, cells, function, direct, format="csv", **options) -> None:
+    client = start(sim, folder)
     for id, cell in enumerate(cells):
-        (folder / f"{id}.csv").write_text(f"id,count\n{id},{cell}\n")
-        source = Files(folder / "*.csv", incremental=True, **options)
-        client.run("job", source, route, into=Files(folder / "out/{id}.parquet"), direct=direct)
+        path, frame = folder / f"{id}.{format}", pandas.DataFrame({"id": [id], "count": [cell]})
+        if format == "csv":
+            frame.to_csv(path, index=False)
+        elif format == "jsonl":
+            frame.to_json(path, orient="records", lines=True)
+        else:
+            frame.to_parquet(path)
+        source, sink = Files(folder / f"*.{format}", incremental=True, **options), Files(folder / "out/{id}.parquet")
+        client.run("job", source, f"tips.{function}", into=sink, direct=direct)
 
 
 @both_kinds
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
 @settings(max_examples=scaled(6), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
 @given(cells=st.permutations(["", "19.99", "5"]), function=st.sampled_from(["parsed", "parsed_by_cell"]))
-@example(cells=["", "19.99", "5"], function="parsed")
-def test_numbers_parsed_from_csv_do_not_merge_as_text(direct, cells, function) -> None:
+@example(cells=["", "19.99", "5"], function="parsed_by_cell")
+def test_numbers_parsed_from_text_do_not_merge_as_text(direct, format, cells, function) -> None:
     with TemporaryDirectory() as name:
         with Simulation(seed=1) as sim:
-            run_csv_nights(start(sim, Path(name)), Path(name), cells, f"tips.{function}", direct)
+            run_text_nights(sim, Path(name), cells, function, direct, format)
         with duckdb.connect() as database:
             merged = database.read_parquet(f"{name}/out/*.parquet", union_by_name=True)
             assert merged.max("count").fetchall() == [(19.99,)]
@@ -243,8 +254,10 @@ def test_numbers_parsed_from_csv_do_not_merge_as_text(direct, cells, function) -
 
 @both_kinds
 @pytest.mark.parametrize(
-    ("function", "options", "last"), [("parsed", {"types": {"count": float}}, 1.5), ("frame", {}, "1.5")]
+    ("function", "options", "last"),
+    [("parsed", {"types": {"count": float}}, 1.5), ("frame", {"nulls": [""]}, "1.5"), ("rebuilt", {}, "1.5")],
 )
-def test_a_declared_or_unchanged_csv_column_may_start_empty(sim, tmp_path, direct, function, options, last) -> None:
-    run_csv_nights(start(sim, tmp_path), tmp_path, ["", "1.5"], f"tips.{function}", direct, **options)
-    assert pq.read_table(tmp_path / "out").sort_by("id")["count"][-1].as_py() == last
+def test_a_csv_column_with_a_type_may_start_empty(sim, tmp_path, caplog, direct, function, options, last) -> None:
+    run_text_nights(sim, tmp_path, ["", "1.5"], function, direct, **options)
+    assert pq.read_table(tmp_path / "out").sort_by("id")["count"].to_pylist() == [None, last]
+    assert warnings_in(caplog) == []

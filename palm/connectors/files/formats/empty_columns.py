@@ -25,9 +25,9 @@ _PROVISIONAL = b"palm:provisional"
 """The metadata key for the encoded type. A file keeps it, so that a replacement knows that the type is not binding."""
 
 
-def encode_new_types(table: Any, skipped: Container[str]) -> dict[str, bytes]:
-    """Return the types of those columns of a source's chunk that have one, and are not `skipped`."""
-    fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in skipped]
+def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
+    """Return the types of those columns of a source's chunk that have one, and are not `known`."""
+    fields = [table.field(index) for index, name in enumerate(table.column_names) if name not in known]
     typed = [field for field in map(as_written, fields) if not pyarrow.types.is_null(field.type)]
     return {field.name: _encode(field.type) for field in typed}
 
@@ -37,6 +37,8 @@ def with_provisional_type(field: ArrowField, source_types: Mapping[str, bytes]) 
     if not pyarrow.types.is_null(field.type) or field.name not in source_types:
         return field
     arrow_type = _type_in_results(_decode(source_types[field.name]))
+    if _is_text(arrow_type):  # functions often parse text, and readers would turn the later numbers back into text
+        return field
     if not _can_hold_nulls(arrow_type):
         return field
     return field.with_metadata({_PROVISIONAL: _encode(arrow_type)})
@@ -65,6 +67,12 @@ def _type_in_results(source_type: ArrowType) -> ArrowType:
     if pyarrow.types.is_fixed_size_list(source_type) or pyarrow.types.is_large_list(source_type):
         source_type = pyarrow.list_(source_type.value_type)
     return with_milliseconds(with_wide_decimals(with_wide_indexes(source_type)))
+
+
+def _is_text(arrow_type: ArrowType) -> bool:
+    if pyarrow.types.is_dictionary(arrow_type):
+        arrow_type = arrow_type.value_type
+    return str(arrow_type) in ("string", "large_string", "string_view")
 
 
 def _can_hold_nulls(arrow_type: ArrowType) -> bool:

@@ -144,15 +144,14 @@ def chunk_of_text(
     columns = _known_columns(reader, constants)
     by_line = dict(zip(lines, records, strict=True))
     try:
-        table = _table_of_readable(by_line, columns)
+        table = _table_of_readable(by_line, columns, types)
     except ValueError:  # converting each row alone is slow, so it waits until one has failed
         by_line |= _find_unfit_rows(by_line, name, columns)
-        table = _table_of_readable(by_line, columns)
+        table = _table_of_readable(by_line, columns, types)
 
     failures = {line: record for line, record in by_line.items() if isinstance(record, Unreadable)}
     ids = [f"{name}:{line}" for line in failures]
     if table is not None:
-        table = _for_parameter(table, types, _undeclared_columns(reader))
         ids.insert(0, f"{name}:{lines[0]}-{lines[-1]}")
     return TableChunk(table, list(failures.values()), ids)
 
@@ -175,21 +174,14 @@ def _known_columns(reader: Reader | None, constants: Mapping[str, Any]) -> dict[
     return columns
 
 
-def _undeclared_columns(reader: Reader | None) -> list[str]:
-    """Return the columns that are text only because CSV has no types."""
-    if not isinstance(reader, CsvRows):
-        return []
-    return [name for name, declared in reader.types.items() if declared is None]
-
-
-def _table_of_readable(records: _RecordsByLine, columns: Mapping[str, ColumnType]) -> Any:
+def _table_of_readable(records: _RecordsByLine, columns: Mapping[str, ColumnType], types: JobTypes) -> Any:
     """Return None if no record is readable. Raises ValueError if one does not fit into a table."""
     from palm.connectors.files.source.table_chunks import table_of_records  # imports pyarrow
 
     readable = [record for record in records.values() if isinstance(record, bytes)]
     if not readable:
         return None
-    return table_of_records(readable, columns)
+    return _for_parameter(table_of_records(readable, columns), types)
 
 
 def _find_unfit_rows(records: _RecordsByLine, file: str, columns: Mapping[str, ColumnType]) -> _RecordsByLine:
@@ -207,10 +199,9 @@ def _find_unfit_rows(records: _RecordsByLine, file: str, columns: Mapping[str, C
     return unfit
 
 
-def _for_parameter(table: Any, types: JobTypes, undeclared: Sequence[str] = ()) -> Any:
+def _for_parameter(table: Any, types: JobTypes) -> Any:
     from palm.connectors.files.formats.empty_columns import encode_new_types
     from palm.connectors.files.source.table_chunks import for_arrow, for_pandas  # imports pyarrow
 
-    # Functions often parse an undeclared column. If its empty files had text, readers would turn its numbers into text.
-    types.add_arrow_types(encode_new_types(table, skipped={*types.arrow_types, *undeclared}))
+    types.add_arrow_types(encode_new_types(table, types.arrow_types))
     return for_pandas(table) if types.parameter() == "pandas" else for_arrow(table)
