@@ -74,7 +74,7 @@ LOWEST_TESTS = (
     "tests/gateway/test_http.py",
 )
 """The tests that `lowest` runs by default."""
-DJANGO_TOOLS = ("hypothesis", "psycopg-pool", "pytest-timeout", "redis")
+DJANGO_TOOLS = ("hypothesis", "psycopg-pool", "psycopg2-binary", "pytest-timeout", "redis")
 """The libraries that `django6` needs for its tests, apart from PALM's own dependencies."""
 IN_HINTS = ("numpy", "pandas", "pydantic")
 """The libraries that PALM does not install, but whose types it encodes."""
