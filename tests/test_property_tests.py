@@ -35,7 +35,7 @@ def test_each_test_of_the_guide_fails_until_the_bug_is_fixed(tmp_path: Path) -> 
     for (language, text), (_, shown) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
         if language == "python":
             (tmp_path / file_name(text)).write_text(text)
-        elif language == "py":
+        elif language == "py" and "is_new" in text:
             fix = textwrap.indent(text, " " * 12)
             buggy = (tmp_path / "shop.py").read_text()
             bug = buggy[buggy.index("            db.execute(INSERT") : buggy.index("        time.sleep")]
