@@ -29,7 +29,10 @@ from tests.support.cluster import cluster, wait_until
 
 __all__ = ["released"]  # a fixture
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("release", ["2e9dc402", "24c9d519", "22b156fa", "b3be1ae2"])]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize("release", ["d30bc01d", "2e9dc402", "24c9d519", "22b156fa", "b3be1ae2"]),
+]
 
 
 @pytest.fixture
