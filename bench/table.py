@@ -139,9 +139,9 @@ HEADLINES = {
     "word_count_copies": "Word count of 20 standard libraries",
     "file_convert": "Two million CSV rows to Parquet",
     "file_convert_direct": "The same with `direct=True`",
-    "table_wide": "A column added to three million rows, direct",
-    "bucket_small_direct": "250 small files in a bucket 30 ms away, direct",
-    "distant_eight_slots_20ms": "Tasks of 10 ms in eight slots, database 20 ms away",
+    "table_wide": "A column added to three million rows, direct, `chunk=50_000`",
+    "bucket_small_direct": "250 small files in a bucket 30 ms away, direct, `chunk=50_000`",
+    "distant_eight_slots_20ms": "Tasks of 10 ms, `concurrency=8`, database 20 ms away",
 }
 """The README's figures, with descriptions that need no neighbouring row."""
 
