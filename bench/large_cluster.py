@@ -4,6 +4,10 @@ Each workload has five messages of about a second for each worker, and must retu
 time does not pass while PALM's own code runs, so `--json` also shows where the real CPU time went. For another size:
 
     python -m bench.child bench.large_cluster:simulate '{"workload": "job", "workers": 200}'
+
+Tasks on 1,000 workers exceed the limit of CPU time, over half of which goes to the workers decoding each other's
+registry records. The simulator's comparison of files, which detects writes from C, is turned off here, because it takes
+half the time of a direct job on 64 workers.
 """
 
 from __future__ import annotations
