@@ -123,9 +123,7 @@ class TaskOperations:
     ) -> PreparedTasks:
         if isinstance(payloads, (str, bytes)) or isinstance(ids, (str, bytes)):
             raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
-        if unknown := sorted(options.keys() - TaskOptions.__optional_keys__):
-            hint = did_you_mean(unknown[0], ["ids", *TaskOptions.__annotations__])
-            raise TypeError(f"enqueue_many() got an unexpected keyword argument {unknown[0]!r}{hint}")
+        check_option_names("enqueue_many", options, "ids")
         names, returns = resolve(route, None)
         request = request_for(names, **options)
         pairs = zip(repeat(None), payloads) if ids is None else _zip_ids(ids, payloads)
@@ -271,6 +269,13 @@ def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str]
     with suppress(JournalError):  # the caller's next read deals with it
         if not workers.has_dispatcher(table, server := server_of(stored.info)):
             warn(f"task {stored.info.id!r} is waiting: {explanations.no_dispatcher_message(table, server)}")
+
+
+def check_option_names(method: str, options: Iterable[str], id_parameter: str) -> None:
+    """Raise the `TypeError` that Python would raise if `method` listed the options of a task as its parameters."""
+    if unknown := sorted(set(options) - TaskOptions.__optional_keys__):
+        hint = did_you_mean(unknown[0], [id_parameter, *TaskOptions.__annotations__])
+        raise TypeError(f"{method}() got an unexpected keyword argument {unknown[0]!r}{hint}")
 
 
 def _zip_ids(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:

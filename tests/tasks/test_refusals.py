@@ -13,7 +13,7 @@ import pytest
 import palm
 from palm.cli.main import main
 from palm.errors import BadRequest
-from palm.testing import simulate
+from palm.testing import Simulation, simulate
 from tests.support.aio import in_loop
 from tests.support.etcd import free_ports
 
@@ -139,6 +139,13 @@ def test_enqueue_many_names_an_unknown_option(tmp_path) -> None:
     with palm.Client(journal=f"sqlite:///{tmp_path}/j.db") as client:
         with pytest.raises(TypeError, match=r"enqueue_many\(\) got an unexpected keyword argument 'id'.*ids"):
             client.enqueue_many("t.upper", ["x"], id="one")
+
+
+@pytest.mark.parametrize(("method", "payload"), [("enqueue", "x"), ("enqueue_many", ["x"])])
+def test_misspelt_option_of_the_async_client_names_the_called_method(method, payload) -> None:
+    with Simulation() as sim:
+        with pytest.raises(TypeError, match=rf"^{method}\(\) got an unexpected keyword argument 'dely'.*delay"):
+            sim.complete(getattr(sim.async_client(), method)("t.upper", payload, dely=5))
 
 
 def test_resume_fails_while_a_wider_pause_holds(tmp_path, monkeypatch, capsys) -> None:
