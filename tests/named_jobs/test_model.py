@@ -41,7 +41,7 @@ from tests.named_jobs.pipelines import (
 from tests.support.examples import ALL, thinned
 from tests.support.rare_states import reach
 
-SEEDS_IN_CI = [0, 1, 3, 6, 7, 10, 11, 12, 13, 19, 20, 23]
+SEEDS_IN_CI = [0, 1, 3, 6, 7, 10, 11, 12, 13, 19, 20, 23, 21164747]
 """Cheap examples that have every route, source, sink and rare state between them. A long one takes seconds."""
 COMMIT_WITHIN_S = 10
 """How long a job that holds unfinished messages may go without finishing one."""
@@ -208,15 +208,26 @@ class Example:
         with self.connect(sink) as execute:
             return execute(f"SELECT name, value, part FROM {'latest' if sink.endswith('table') else 'log'}")
 
+    def commit_within_s(self) -> float:
+        job = self.job
+        if not job.is_stream:
+            return COMMIT_WITHIN_S
+        # Limit in docs/reference/known-limits.md: "A stream starts with a batch of 16 messages, and lets later batches
+        # take twice as long as its quickest one."
+        slow_items = [sum(item["slow"] is not None for item in job.items_of(order)) for order in job.orders]
+        first_batches = (slow_items[start : start + 16] for start in range(len(slow_items)))  # after any restart
+        return max(COMMIT_WITHIN_S, 2 * SLOW_S * max(map(sum, first_batches), default=0))
+
     def check_work_is_done(self) -> None:
         job = self.job
+        commit_within_s = self.commit_within_s()
         for ended, samples in groupby(self.ended, key=lambda sample: sample[1]):
             times = [at_s for at_s, _ in samples]
             if ended < len(job.orders):
                 since_s = max(times[0], job.due_s[ended])
                 excuses = [FAULT_S[kind] for at_s, kind in job.faults if since_s - FAULT_S[kind] <= at_s <= times[-1]]
                 excuses.append(round_trips_s(self.sim, 100))  # closed windows are committed before further messages
-                assert times[-1] - since_s <= COMMIT_WITHIN_S + sum(excuses), "work that has arrived is done"
+                assert times[-1] - since_s <= commit_within_s + sum(excuses), "work that has arrived is done"
         assert all(len(threads) <= 1 for threads in SEEN[0].generator_threads), "a generator stays on one thread"
         # Limit in docs/durable-jobs.md: "A restart repeats the messages that were in flight, and those whose results
         # had arrived but were not yet committed (about the last 25 ms of results)."
