@@ -11,6 +11,7 @@ from palm.core.ledger import Ledger as Ledger
 from palm.core.message import PartFailed as PartFailed
 from palm.core.windows import Window as Window
 from palm.core.windows import WindowResult as WindowResult
+from palm.errors import ApplicationError as ApplicationError
 from palm.errors import AuthRefused as AuthRefused
 from palm.errors import BadRequest as BadRequest
 from palm.errors import ClientClosed as ClientClosed

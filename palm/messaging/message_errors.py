@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Mapping, Sequence
 
 from palm import errors
+from palm.core.application_errors import check_status, decode_details, received_error
 from palm.core.client.side_effects import NeverStarted, Repeated
 from palm.core.message import STOPPED, DeadLetterPayload, Failure, Payload, Status
 from palm.core.overload import decode_overloaded
@@ -77,9 +78,21 @@ def _error_of_failure(payload: Failure | bytes, route: Route) -> PalmError:
             error.retry_after = overloaded.retry_after = failure.retry_after_ms / 1000
         elif failure.cause == "Forbidden":
             error.__cause__ = Forbidden(failure.text)
+        elif failure.status:
+            error = _as_application_error(error, failure)
     is_later_stage = failure.server != route[0].server or (failure.server, failure.function) in route[1:]
     has_run_before = isinstance(payload, Repeated) or failure.attempt > 1 or (is_later_stage and len(route) > 1)
     return with_definite(error, _has_known_outcome(failure) and not has_run_before)
+
+
+def _as_application_error(error: HandlerFailed, failure: Failure) -> HandlerFailed:
+    try:
+        check_status(failure.status)
+        details = decode_details(failure.details)
+    except ValueError:  # a later release may allow more
+        return error
+    attributes = {"status": failure.status, "details": details, "_classes": failure.classes}
+    return received_error(str(error), vars(error) | attributes)
 
 
 def _has_known_outcome(failure: Failure) -> bool:
@@ -142,9 +155,11 @@ def rebuild_error(class_name: str, text: str, attributes: Mapping[str, Any]) -> 
     """Rebuild an error that a task or a named job has stored. An unknown class, written by a later release, becomes
     `MessageFailed`.
     """
+    if "_classes" in attributes:
+        return received_error(text, attributes)
     error_class = getattr(errors, class_name, None)
     if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):
         error_class = MessageFailed
     error: PalmError = error_class.__new__(error_class, text)
-    vars(error).update(attributes)
+    error.__setstate__(dict(attributes))
     return error

@@ -12,6 +12,7 @@ from typing import Any, Iterator, NamedTuple, Sequence, overload
 import msgspec
 
 from palm import errors
+from palm.core.application_errors import decode_details, encode_details
 from palm.core.text.printable import encodable
 from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
 from palm.messaging.message_errors import rebuild_error
@@ -247,11 +248,17 @@ def pack_error(error: PalmError) -> bytes:
             attributes[name] = escape_for_storage(value)
         elif isinstance(value, int | float):
             attributes[name] = value
+    if isinstance(error, errors.ApplicationError) and "_classes" in attributes:
+        public_class = errors.HandlerFailed
+        attributes["details"] = encode_details(error.details)  # as text, which earlier releases keep
     return pack((public_class.__name__, escape_for_storage(str(error)), attributes))
 
 
 def unpack_error(data: bytes) -> PalmError:
-    return rebuild_error(*unpack(data))
+    class_name, text, attributes = unpack(data)
+    if "_classes" in attributes:
+        attributes["details"] = decode_details(attributes["details"])
+    return rebuild_error(class_name, text, attributes)
 
 
 def ledger_column_for(error: PalmError) -> str:

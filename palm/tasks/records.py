@@ -112,7 +112,7 @@ class TaskInfo:
             The attributes by name. By default, each error is a dict with its class name in `error` and its text
             in `detail`.
         """
-        convert = convert_error or _error_fields
+        convert = convert_error or _shown_fields
         values = {name: getattr(self, name) for name in self.__slots__}
         tries = []
         for entry in self.tries:
@@ -183,7 +183,7 @@ def encode_error(error: PalmError) -> str:
 def encode_try(at: float, instance: str, error: PalmError, started_at: float | None) -> str:
     """Return one line of the column `history`."""
     fields = {
-        name: shorten(value, MAX_TRY_TEXT) if isinstance(value, str) else value
+        name: shorten(value, MAX_TRY_TEXT) if isinstance(value, str) and name != "details" else value
         for name, value in _error_fields(error).items()
     }
     return json.dumps([at, instance, fields, started_at]) + "\n"
@@ -223,6 +223,10 @@ def decode_error(text: str) -> PalmError:
 
 def _error_from(fields: dict[str, Any]) -> PalmError:
     return rebuild_error(fields.pop("error"), fields.pop("detail"), fields)
+
+
+def _shown_fields(error: PalmError) -> dict[str, Any]:
+    return {name: value for name, value in _error_fields(error).items() if name != "_classes"}
 
 
 def _error_fields(error: PalmError) -> dict[str, Any]:

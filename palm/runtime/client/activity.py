@@ -36,6 +36,8 @@ class FunctionRate(NamedTuple):
     p99_ms: float | None
     run_ms: float | None = None
     """The average time that a message spends running in the function, not counting time in the queue."""
+    application_errors: float | None = None
+    """The number of application errors per second, which `errors` does not include."""
 
 
 class LastError(NamedTuple):
@@ -96,6 +98,7 @@ class Activity:
                 key: (
                     function_counts.ended,
                     function_counts.failed,
+                    function_counts.application_errors,
                     max(0, function_counts.took_us - function_counts.ran_us),
                     function_counts.ran_us,
                     *function_counts.by_length,
@@ -105,8 +108,17 @@ class Activity:
             readings.append(Reading(status.instance.peer, status.uptime_s, counters or None))
         self._merger.add(readings, now_s)
         self.by_function = {
-            key: FunctionCounts(key[1], ended, failed, in_flight[key], queued_us + ran_us, ran_us, tuple(by_length))
-            for key, (ended, failed, queued_us, ran_us, *by_length) in self._merger.totals.items()
+            key: FunctionCounts(
+                key[1],
+                ended,
+                failed,
+                in_flight[key],
+                queued_us + ran_us,
+                ran_us,
+                tuple(by_length),
+                application_errors=answers,
+            )
+            for key, (ended, failed, answers, queued_us, ran_us, *by_length) in self._merger.totals.items()
         }
         self._history.append((now_s, self.by_function))
         while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
@@ -135,6 +147,7 @@ def _rate(server: str, current: FunctionCounts, previous: FunctionCounts, elapse
         quantile_ms(buckets, 0.5),
         quantile_ms(buckets, 0.99),
         ran_us / timed / 1e3 if timed else None,
+        (current.application_errors - previous.application_errors) / elapsed_s,
     )
 
 

@@ -10,7 +10,8 @@ import logging
 from collections.abc import Callable
 
 from palm.core.message import Failure, PayloadForm
-from palm.core.text.printable import printable_lines
+from palm.core.text.printable import one_line, printable_lines
+from palm.errors import format_exception_line
 from palm.runtime.logs.logged_exception import LoggedException
 from palm.runtime.logs.ring import restore_logging
 from palm.runtime.user_code.envelope import CURRENT, Envelope
@@ -42,6 +43,9 @@ class ErrorLog:
         `location` is the source location of the exception. `tries` is the number of the attempt that failed, and
         `max_tries` is the maximum number of attempts.
         """
+        if failure.status:
+            self._log_answer(failure)
+            return
         repeats_text = self._count((failure.function, failure.kind, location, tries == max_tries))
         if repeats_text is None:
             return
@@ -69,6 +73,13 @@ class ErrorLog:
         """Log that a function's result was replaced because it had seen a request to stop."""
         if (repeats_text := self._count((failure.function, failure.kind, "", True))) is not None:
             LOG.warning("%s; its caller gets JobCancelled%s", failure.text, repeats_text)
+
+    def _log_answer(self, failure: Failure) -> None:
+        if not LOG.isEnabledFor(logging.DEBUG):
+            return
+        message_text, extra = _describe_current_message(self._reduces and failure.function not in ("key", "map"))
+        stage, answer = f"{failure.server}.{failure.function}", format_exception_line(failure.kind, failure.text)
+        LOG.debug("%s answered %d%s: %s", stage, failure.status, message_text, one_line(answer), extra=extra)
 
     def _count(self, key: tuple[str, str, str, bool]) -> str | None:
         """Count an error. Return None if it was logged recently, and otherwise a text about its repeats."""

@@ -31,6 +31,8 @@ class FunctionStats:
     """The number of finished messages whose function raised an exception, timed out, or crashed its child
     process.
     """
+    application_errors: int = 0
+    """The number of finished messages that ended with an `ApplicationError`. They do not count as `failed`."""
     in_flight: int = 0
     """Messages that are running or waiting for the function."""
     latency: Quantiles = field(default_factory=Quantiles)
@@ -80,9 +82,10 @@ class FunctionStats:
             errors = [
                 error for error in failures if isinstance(error, Failure) and error.kind not in (STOPPED, SNOOZED)
             ]
-            if errors:
-                self.failed += sum(error.retry is None for error in errors)
-                self._error = errors[0], now
+            self.application_errors += sum(error.retry is None for error in errors if error.status)
+            if faults := [error for error in errors if not error.status]:
+                self.failed += sum(fault.retry is None for fault in faults)
+                self._error = faults[0], now
         if count:
             self.count += count
             if latency_ns > self.max_latency_ns:
@@ -96,6 +99,9 @@ class FunctionStats:
         A merge error is stored in the merged result, and the message is reported as successful. The error would
         therefore not be counted without this method.
         """
+        if failure.status:
+            self.application_errors += 1
+            return
         self.failed += 1
         self._error = failure, now
 
@@ -120,7 +126,7 @@ class FunctionStats:
         self._queued_us = max(self._queued_us, took_us - self.run_time_ns // 1_000)
         counts = FunctionCounts(
             name, self.count, self.failed, self.in_flight, took_us, took_us - self._queued_us, self.latency.by_length()
-        )
+        )._replace(application_errors=self.application_errors)
         if self._error is None:
             return counts
         failure, at = self._error

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar, cast
 from msgspec.structs import replace
 
 from palm.core.message import Split, Status
-from palm.errors import BadRequest, Forbidden
+from palm.errors import ApplicationError, BadRequest, Forbidden
 from palm.runtime.user_code.declarations.decorated import runs_a_loop
 from palm.runtime.user_code.declarations.introspection import functions_behind, marked_methods
 from palm.runtime.user_code.declarations.options import is_async_def, options_of
@@ -226,7 +226,8 @@ class _Chain:
         assert work is not None, "functions run only for messages"
         call = ServerCall(work.batch.header.target.server, self._name, Envelope(work, work.index))
         error = await scope.enter(self._middleware, call)
-        if isinstance(error, Forbidden):  # like a bad payload, this is neither retried nor logged
+        if isinstance(error, Forbidden) and not isinstance(error, ApplicationError):
+            # Like a bad payload, this is neither retried nor logged.
             return RefusedResult("BAD_REQUEST", "Forbidden", f"rejected the message: {error}")
         return error
 
