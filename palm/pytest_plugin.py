@@ -64,16 +64,20 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     group.addoption(
         "--palm-save-calls", metavar="FILE", help="save the calls of passing simulator tests, for palm check --examples"
     )
+    group.addoption("--palm-save-headers", action="store_true", help="save those calls' headers, including any tokens")
     parser.addini("palm_scenarios", "folders whose scenario files are tests", type="paths", default=[])
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # While a test runs, pytest captures these descriptors, and keeps the real files open under other numbers.
     OUTPUT_PATHS.update(os.path.realpath(f"/proc/self/fd/{descriptor}") for descriptor in (1, 2))
+    saves_headers = config.getoption("--palm-save-headers")
     if file := config.getoption("--palm-save-calls"):
         from palm.testing.checker.saved.saving import CallSaver
 
-        config.pluginmanager.register(CallSaver(config.invocation_params.dir / file))
+        config.pluginmanager.register(CallSaver(config.invocation_params.dir / file, saves_headers=saves_headers))
+    elif saves_headers:
+        raise pytest.UsageError("--palm-save-headers needs --palm-save-calls FILE")
 
 
 @pytest.hookimpl(tryfirst=True)

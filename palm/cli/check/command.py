@@ -14,13 +14,14 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
+from palm.cli.check.call_options import add_call_options, parse_calls
 from palm.cli.loading import program_of
 from palm.cli.options import add_json_option, seconds, whole_number
 from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
 from palm.errors import BadRequest, PalmError
 from palm.testing.checker import accepted
-from palm.testing.checker.calls import ONE_INSTANCE, Call, Workload
+from palm.testing.checker.calls import ONE_INSTANCE, Workload
 from palm.testing.explorer.plan import Plan
 
 if TYPE_CHECKING:
@@ -33,11 +34,7 @@ BUDGET_S = 60
 def add_arguments(parser: CommandParser) -> None:
     add = parser.add_argument
     add("target", metavar="SERVER", help="server.py, server.py:Class, module:Class or a module of Django tasks")
-    for option, purpose in (
-        ("--call", "example call, used instead of generated arguments"),
-        ("--before", "call that creates state at the start of every run"),
-    ):
-        add(option, nargs=2, action="append", default=[], metavar=("FUNCTION", "JSON"), help=f"{purpose} (repeatable)")
+    add_call_options(parser)
     add("--examples", type=Path, metavar="FILE", help="calls from `pytest --palm-save-calls`, used beside the others")
     add("--setup", metavar="MODULE:FUNCTION", help="function that receives `sim`, for tables, rows and HTTP fakes")
     add("--settings", metavar="MODULE", help="Django's settings module (default: $DJANGO_SETTINGS_MODULE)")
@@ -79,7 +76,7 @@ def _check(args: argparse.Namespace) -> int:
     from palm.testing.checker.trials import Trials
 
     folder, program = Path.cwd(), program_of(args.target, ())
-    before, calls = _parse_calls(args.before), _parse_calls(args.call)
+    before, calls = parse_calls(args)
     plan = None if args.replay is None else Plan.parse(args.replay.removeprefix(ONE_INSTANCE))
     if plan is not None and not calls:
         raise BadRequest("--replay needs the calls of the finding: copy its whole `replay:` line")
@@ -103,6 +100,7 @@ def _check(args: argparse.Namespace) -> int:
     with open(os.devnull, "w") as null, redirect_stdout(terminal if plan else null):
         with redirect_stderr(sys.stdout):
             subject = load_subject(program, args.setup, guard)
+            subject.headers = tuple(args.headers)
             refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
@@ -137,16 +135,6 @@ def _check(args: argparse.Namespace) -> int:
     if not report.checked:
         return NOTHING_CHECKED
     return FAILED if args.require_all and report.not_checked else PASSED
-
-
-def _parse_calls(pairs: list[list[str]]) -> tuple[Call, ...]:
-    calls = []
-    for function, text in pairs:
-        try:
-            calls.append(Call.of(function, json.loads(text)))
-        except ValueError as error:
-            raise BadRequest(f"the payload of {function} is not JSON ({error}): write text as '\"text\"'") from error
-    return tuple(calls)
 
 
 @contextmanager

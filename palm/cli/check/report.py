@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
+from palm.cli.check.call_options import call_arguments
 from palm.sim.timeline.page import failure_page
 from palm.sim.user_code.origin import SourceLine
-from palm.testing.checker.calls import ONE_INSTANCE
+from palm.testing.checker.calls import ONE_INSTANCE, Call
 from palm.testing.checker.checker import Finding, Report
 from palm.testing.checker.saved.choice import Choice
 
@@ -25,6 +26,7 @@ MAX_FACT_CHARACTERS = 200
 WIDTH = 116
 
 _BOUND = "Checked means two concurrent calls, or one call with one fault. A bug that needs more may remain."
+_SAVE_HEADERS = "If the calls need headers, run pytest with --palm-save-headers too"
 _NOT_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 
 _TEST_FILE = '''"""Findings of `palm check`. Each test repeats one run, and then explores its calls again."""
@@ -57,6 +59,8 @@ class Presentation:
         self._arguments = [args.target]
         for option, value in (("--settings", args.settings), ("--setup", args.setup)):
             self._arguments += [option, value] if value else []
+        for name, value in args.headers:
+            self._arguments += ["--header", f"{name}={value}"]
 
     def as_text(self, *, shows_steps: bool) -> str:
         report, lines = self._report, []
@@ -97,7 +101,7 @@ class Presentation:
             "questions": [self._as_json(finding) for finding in self.questions],
             "accepted": self._accepted,
             "checked": report.checked,
-            "not_checked": report.not_checked,
+            "not_checked": self._reasons,
             "examples": {function: self._example_command(function) for function in report.examples},
             "notes": {function: list(map(_line_as_json, lines)) for function, lines in report.notes.items()},
             "runs": report.runs,
@@ -151,6 +155,22 @@ class Presentation:
         if failures := self._report.saved_failures:
             yield f"  {len(failures)} of them failed here but not in the tests, for example: {failures[0]}"
             yield "  Create the tests' rows and fakes with --setup."
+        if self._needing_headers:
+            yield f"  Every saved call of {', '.join(self._needing_headers)} was refused. {_SAVE_HEADERS}."
+
+    @property
+    def _needing_headers(self) -> list[str]:
+        """The functions that may have refused their saved calls for lack of a header."""
+        has_headers = self._choice is not None and any(saved.call.headers for saved in self._choice.calls)
+        return [] if has_headers else self._report.refusing_functions
+
+    @property
+    def _reasons(self) -> dict[str, str]:
+        """Why each function is not checked, for the formats that have no other place for advice."""
+        return {
+            function: f"{reason}. {_SAVE_HEADERS}" if function in self._needing_headers else reason
+            for function, reason in self._report.not_checked.items()
+        }
 
     def _junit_parts(self, function: str) -> dict[str, list[str]]:
         parts = defaultdict(list)
@@ -158,18 +178,18 @@ class Presentation:
             if function in finding.workload.functions:
                 tag = "failure" if finding.verdict.is_error or self._args.strict else "system-out"
                 parts[tag].append("\n".join([_title(finding), *self._describe(finding, shows_steps=False)]))
-        if reason := self._report.not_checked.get(function):
+        if reason := self._reasons.get(function):
             tag = "failure" if self._args.require_all or "failure" in parts else "skipped"
             parts[tag].append(f"not checked: {reason}")
         return parts
 
     def _example_command(self, function: str) -> str:
         """Return this command with one more example call."""
-        arguments = [word for pair in self._args.before for word in ("--before", *pair)]
+        arguments = call_arguments("--before", self._args.before)
         if self._args.examples:
             arguments += ["--examples", str(self._args.examples)]
         calls = [*self._args.call, self._report.examples[function]]
-        arguments += [word for pair in calls for word in ("--call", *pair)]
+        arguments += call_arguments("--call", calls)
         return shlex.join(["palm", "check", *self._arguments, *arguments])
 
     def _named(self) -> Iterator[tuple[str, Finding]]:
@@ -188,7 +208,7 @@ class Presentation:
     def _as_json(self, finding: Finding) -> dict[str, Any]:
         verdict, involved = finding.verdict, finding.explanation.involved or finding.verdict.trial.executions
         groups = finding.workload.before, finding.workload.calls
-        before, calls = ([{"function": call.function, "payload": call.payload} for call in group] for group in groups)
+        before, calls = (list(map(_call_as_json, group)) for group in groups)
         sources = {step.source for execution in involved for step in execution.effects if step.source}
         if race := finding.explanation.race:
             sources.update(race.lines_apart() or ())
@@ -208,12 +228,17 @@ class Presentation:
     def _replay_arguments(self, finding: Finding) -> list[str]:
         arguments = list(self._arguments)
         for option, calls in (("--before", finding.workload.before), ("--call", finding.workload.calls)):
-            arguments += [word for call in calls for word in (option, *call)]
+            arguments += call_arguments(option, calls)
         token = ONE_INSTANCE * finding.workload.shares_instance + str(finding.plan)
         return [*arguments, "--replay", token, *([] if finding.verdict.is_error else ["--strict"])]
 
     def _replay_command(self, finding: Finding) -> str:
         return shlex.join(["palm", "check", *self._replay_arguments(finding)])
+
+
+def _call_as_json(call: Call) -> dict[str, Any]:
+    headers = {"headers": dict(call.headers)} if call.headers else {}
+    return {"function": call.function, "payload": call.payload, **headers}
 
 
 def _line_as_json(line: SourceLine) -> dict[str, Any]:

@@ -28,6 +28,7 @@ class Message(NamedTuple):
     payload: Any
     id: str
     """The id that the sender assigned, which stays the same when a task is dispatched again, or an empty string."""
+    headers: dict[str, str]
 
 
 class SourceLine(NamedTuple):
@@ -88,8 +89,11 @@ def current_batch() -> list[Message]:
 def _message_of(work: Work) -> Message:
     batch, index = work.batch, work.index
     attempt = 1 if batch.attempts is None else batch.attempts[index]
-    assigned_id = Envelope(work, index).id if batch.header.metadata or batch.metadata else ""
-    return Message(batch.header, batch.sequences[index], attempt, batch.payloads[index], assigned_id)
+    assigned_id, headers = "", {}
+    if batch.header.metadata or batch.metadata:
+        envelope = Envelope(work, index)
+        assigned_id, headers = envelope.id, envelope.headers
+    return Message(batch.header, batch.sequences[index], attempt, batch.payloads[index], assigned_id, headers)
 
 
 def _users_line() -> SourceLine | None:

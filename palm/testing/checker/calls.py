@@ -6,12 +6,13 @@ import io
 import json
 import pickletools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from functools import reduce
 from operator import getitem
 from typing import Any, NamedTuple
 
 from palm.errors import BadRequest
+from palm.testing.checker.headers import Headers, Results, describe_header, resolve_header
 
 REFERENCE = "$result"
 ONE_INSTANCE = "one-instance/"
@@ -25,10 +26,11 @@ Path = tuple[str | int, ...]
 
 
 class Call(NamedTuple):
-    """A call of one of the server's functions. `text` is the payload as JSON."""
+    """A call of one of the server's functions. `text` is the payload as JSON. `headers` override the common ones."""
 
     function: str
     text: str
+    headers: Headers = ()
 
     @classmethod
     def of(cls, function: str, payload: Any) -> Call:
@@ -38,17 +40,20 @@ class Call(NamedTuple):
     def payload(self) -> Any:
         return json.loads(self.text)
 
+    def with_payload(self, payload: Any) -> Call:
+        return Call.of(self.function, payload)._replace(headers=self.headers)
+
     def replaced(self, path: Path, value: Any) -> Call:
         """Return this call with one part of its payload replaced."""
         root = [self.payload]
         *steps, last = (0, *path)
         parent: Any = reduce(getitem, steps, root)
         parent[last] = value
-        return Call.of(self.function, root[0])
+        return self.with_payload(root[0])
 
-    def resolved(self, results: Sequence[Any] | Mapping[int, Any]) -> Call:
+    def resolved(self, results: Results) -> Call:
         """Replace the references with values from `results`. Raises BadRequest if there is no such value."""
-        call = self
+        call = self._replace(headers=tuple((name, resolve_header(value, results)) for name, value in self.headers))
         for path, leaf in leaves(self.payload):
             if isinstance(leaf, dict):
                 try:
@@ -59,10 +64,10 @@ class Call(NamedTuple):
 
     def with_reversed_lists(self) -> Call:
         """Reverse the outermost lists that have several items. Lists whose items belong together stay aligned."""
-        return Call.of(self.function, _with_reversed_lists(self.payload))
+        return self.with_payload(_with_reversed_lists(self.payload))
 
     def __str__(self) -> str:
-        return f"{self.function} {self.text}"
+        return " ".join([self.function, self.text, *(f"[{describe_header(*header)}]" for header in self.headers)])
 
 
 class Workload(NamedTuple):

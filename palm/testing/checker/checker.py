@@ -75,6 +75,7 @@ class Report:
         runs_left: About how many required runs did not fit.
         budget_needed_s: About how much CPU time the required runs take in all, if some did not fit.
         saved_failures: The reason for each saved call that failed, although it had succeeded in its test.
+        refusing_functions: The functions whose saved calls have all failed.
     """
 
     errors: list[Finding] = field(default_factory=list)
@@ -90,6 +91,7 @@ class Report:
     runs_left: int = 0
     budget_needed_s: int = 0
     saved_failures: list[str] = field(default_factory=list)
+    refusing_functions: list[str] = field(default_factory=list)
 
 
 class _Turn(NamedTuple):
@@ -136,6 +138,7 @@ class Checker:
                 self._plan(ranked_workloads(prober.catalog))
             self._found.is_complete = True
         self._found.saved_failures = prober.saved_failures
+        self._found.refusing_functions = prober.refusing_functions
         return self.report(trials.subject.signatures)
 
     def replay(self, workload: Workload, plan: Plan) -> Report:

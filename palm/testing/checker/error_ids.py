@@ -18,6 +18,7 @@ def error_id(server: str, workload: Workload, kind: str, difference: Difference,
     """Return an id such as `shop.pay+status:race:5be1c2d7`. `cause` tells hangs and exceptions apart."""
     calls = (*workload.before, *workload.calls)
     arguments = {leaf for call in calls for _, leaf in leaves(call.payload) if type(leaf) is str}
+    arguments.update(value for call in calls for _, value in call.headers)
     symptoms = set()
     for symptom, value in _symptoms(difference):
         for argument in sorted(filter(None, arguments), key=lambda text: (-len(text), text)):

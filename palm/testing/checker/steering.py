@@ -35,7 +35,7 @@ def with_choices(subject: Subject, call: Call, trial: Trial) -> Iterator[Call]:
         groups.append(alternatives(subject.signatures[call.function].payload.type, payload))
     # The parameters take turns, so that a long enum cannot use up the runs.
     payloads = (variant for variant in chain(*zip_longest(*groups)) if variant is not None)
-    yield from (with_plausible_texts(subject, Call.of(call.function, variant)) for variant in payloads)
+    yield from (with_plausible_texts(subject, call.with_payload(variant)) for variant in payloads)
     for path, leaf in leaves(payload):
         yield from (call.replaced(path, text) for text in compared_with(leaf, trial) if type(text) is type(leaf) is str)
 

@@ -12,6 +12,7 @@ from palm.runtime.user_code.declarations.options import is_async_def, options_of
 from palm.runtime.user_code.declarations.signatures import signature_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.testing.checker.calls import Call
+from palm.testing.checker.headers import Headers, Results, resolve_header, results_needed_by
 from palm.testing.simulate import Simulation
 
 Setup = Callable[[Simulation], object]
@@ -29,6 +30,8 @@ class Subject:
             raise BadRequest(f"{server.__name__} is a {kind.name}, which takes no single calls: test it with @explore")
         hooks = {hook: getattr(blank, hook) for hook in kind.hooks if hasattr(blank, hook)}
         self.server, self.name, self.setup = server, name, setup
+        self.headers: Headers = ()
+        """The headers that all calls have in common."""
         self.signatures = {
             function: signature_of(getattr(blank, function), hooks, names_branches=kind.names_branches)
             for function in functions or default_function_names(blank)
@@ -60,6 +63,11 @@ class Subject:
 
     def takes_json(self, function: str) -> bool:
         return function in self.parameters or is_json(*self.signatures[function].payload)
+
+    def common_headers(self, results: Results) -> dict[str, str]:
+        """Return the headers that can be sent after some calls. A login goes without the token that it will return."""
+        known = [(name, value) for name, value in self.headers if results_needed_by(value) <= len(results)]
+        return {name: resolve_header(value, results) for name, value in known}
 
     def encode(self, call: Call) -> bytes:
         """Return the bytes to send. A function that takes text or bytes gets a string without its quotes."""

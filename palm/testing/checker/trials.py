@@ -414,11 +414,15 @@ class _Caller:
 
     async def _call(self, call: Call) -> Answer:
         route = f"{self._subject.name}.{call.function}"
-        payload = self._subject.encode(call.resolved([answer.value for answer in self._trial.before]))
+        results = [answer.value for answer in self._trial.before]
+        resolved = call.resolved(results)
+        payload = self._subject.encode(resolved)
+        headers = self._subject.common_headers(results) | dict(resolved.headers)
         try:
             if self._subject.signatures[call.function].streams:
-                return Answer(call, [parse(result) async for result in self._client.stream(route, payload)])
-            return Answer(call, parse(await self._client.call(route, payload) or b"null"))
+                stream = self._client.stream(route, payload, headers=headers)
+                return Answer(call, [parse(result) async for result in stream])
+            return Answer(call, parse(await self._client.call(route, payload, headers=headers) or b"null"))
         except errors.WaitTimeout:
             raise Hang(f"`{call}` got no answer in {LONGEST_WAIT_S} simulated seconds") from None
         except errors.HandlerFailed as error:

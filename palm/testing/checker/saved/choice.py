@@ -73,7 +73,8 @@ def _candidates_in(records: list[Record], subject: Subject, before: tuple[Call, 
     ids = ReturnedIds()
     calls: list[Call] = []
     for index, record in enumerate(records, len(before)):
-        calls.append(_call_of(record, subject, ids))
+        headers = ids.headers_with_references(record.headers or {})
+        calls.append(_call_of(record, subject, ids)._replace(headers=headers))
         ids.add_result(index, record.function, record.result)
     for index, call in enumerate(calls):
         saved = SavedCall((*before, *calls[:index]), call, tuple(calls[index + 1 :]), records[index].failed)

@@ -17,6 +17,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         simulation: Distinguishes the simulations of one test, such as its Hypothesis examples.
         payload: The text that was sent. Only the function's type hints say whether it is JSON.
+        headers: Present only with `--palm-save-headers`.
     """
 
     test: str
@@ -26,6 +27,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     payload: str
     result: Any = None
     failed: bool = False
+    headers: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
 
     def as_line(self) -> str:
         return msgspec.json.encode(self).decode() + "\n"

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from palm.payloads.codecs import encode_value
@@ -14,14 +15,18 @@ from palm.sim.timeline.call_log import CallLog, LoggedCall
 from palm.testing.checker.calls import parse
 from palm.testing.checker.saved.records import Record
 
+_SPAN_HEADERS = ("traceparent", "tracestate")
+"""These differ in every call and every run of the tests."""
+
 
 class CallSaver:
     """Collects each test's calls in its last report, which pytest-xdist sends to the process that writes the file."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, *, saves_headers: bool) -> None:
         if file.is_dir() or not file.parent.is_dir():
             raise pytest.UsageError(f"--palm-save-calls needs a file in an existing folder, not {file}")
         self._file = file
+        self._saves_headers = saves_headers
         self._lines_by_test: dict[str, list[str]] = {}
         self._not_passed: set[str] = set()
         self._logs: list[CallLog] = []
@@ -64,11 +69,12 @@ class CallSaver:
         for number, calls in enumerate(simulations):
             for call in calls:
                 with suppress(TypeError, UnicodeError):  # `palm check` can send only text and JSON
-                    lines.append(_record_of(call, test, number).as_line())
+                    lines.append(_record_of(call, test, number, self._saves_headers).as_line())
         return lines
 
 
-def _record_of(call: LoggedCall, test: str, simulation: int) -> Record:
+def _record_of(call: LoggedCall, test: str, simulation: int, saves_headers: bool) -> Record:
+    headers = {name: value for name, value in call.message.headers.items() if name not in _SPAN_HEADERS}
     target = call.message.header.target
     return Record(
         test=test,
@@ -78,6 +84,7 @@ def _record_of(call: LoggedCall, test: str, simulation: int) -> Record:
         payload=str(call.message.payload, "utf-8"),
         result=_as_json(call.result),
         failed=not call.has_returned,
+        headers=headers if saves_headers else msgspec.UNSET,
     )
 
 

@@ -44,6 +44,8 @@ class Prober:
         self.states = deque([before])
         self.saved_calls = deque(saved_calls)
         self.saved_failures: list[str] = []
+        self._with_failed_saved_call: set[str] = set()
+        self._with_working_saved_call: set[str] = set()
         self._trials = trials
         self._first_state = before
         self._runs_left: dict[str, RunsLeft] = defaultdict(RunsLeft)
@@ -65,6 +67,12 @@ class Prober:
     def is_finished(self) -> bool:
         return not self.states and not self.saved_calls
 
+    @property
+    def refusing_functions(self) -> list[str]:
+        """The functions whose saved calls all fail here, although some succeeded in their tests."""
+        untried = {saved.call.function for saved in self.saved_calls}
+        return sorted(self._with_failed_saved_call - self._with_working_saved_call - untried)
+
     def probe_next(self) -> None:
         """Try one more state or saved call. Saved calls follow the first state, since they are known to make sense."""
         if self.saved_calls and self._first_state not in self.states:
@@ -78,13 +86,17 @@ class Prober:
         base = run_serially(self._trials, saved.before)
         if base.failure or not _can_resolve(call, base):
             self.saved_failures.append(_describe_missing_state(call, base))
+            self._with_failed_saved_call.add(call.function)
             return
         trial = run_serially(self._trials, saved.before, [call])
         if trial.failure:
             self._trials.evidence[call.function].gaps.append(trial.failure)
             return
         [answer] = trial.answers
-        if answer.error and not saved.has_failed_in_test:
+        if not answer.error:
+            self._with_working_saved_call.add(call.function)
+        elif not saved.has_failed_in_test:
+            self._with_failed_saved_call.add(call.function)
             self.saved_failures.append(_describe_error(answer))
         case = Case(saved.before, call, trial, self._likely_arguments(base))
         self.catalog.keep_saved(case, base, _next_calls(saved, base))

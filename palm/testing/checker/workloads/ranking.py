@@ -121,7 +121,8 @@ def _other_calls(catalog: Catalog, case: Case, functions: set[str]) -> Iterator[
     for function in sorted(functions):
         if function == case.function or function not in catalog.generated:
             continue
-        yield arguments.bound(catalog.generated[function], known, catalog.is_valid)
+        generated = catalog.generated[function]._replace(headers=case.call.headers)  # or the server may refuse it
+        yield arguments.bound(generated, known, catalog.is_valid)
         in_same_state = [other for other in catalog.cases_of(function) if other.before == case.before]
         probed = [other for other in in_same_state if other.rival is None]
         unsteered = [other.call for other in probed if not other.is_steered and not other.is_saved]
