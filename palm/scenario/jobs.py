@@ -33,6 +33,7 @@ from palm.scenario.units import Rate
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import FREE, Costs
+from palm.wire.metadata import encode_metadata
 
 MAX_MESSAGES = 100_000_000
 
@@ -131,6 +132,27 @@ def route_schema() -> Mapping[str, Any]:
 ROUTE: Parser[Route] = Parser("a list of stages such as clean.line", _read_route, lambda: {"$ref": "#/$defs/route"})
 
 
+_HEADER_VALUE = scalar("text", str, ("str", "int", "float", "bool"))
+
+
+def _read_headers(node: Node) -> Mapping[str, str]:
+    if not isinstance(node, YamlMapping):
+        node.position.reject(f"expected {HEADERS.expected}")  # without the value, which may be a token
+    headers = {name: _HEADER_VALUE.read(value) for name, value in node.entries.items()}
+    try:
+        encode_metadata(headers)
+    except BadRequest as error:
+        node.position.reject(str(error))
+    return headers
+
+
+HEADERS = Parser(
+    "a mapping of headers such as {user: ann}",
+    _read_headers,
+    lambda: {"type": "object", "additionalProperties": dict(_HEADER_VALUE.schema())},
+)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobBlock:
     """One job in a scenario's load: a stream of messages that a client sends through a list of server functions.
@@ -161,6 +183,8 @@ class JobBlock:
     deadline_ns: Annotated[int | None, FieldKey("deadline", DURATION)] = None
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False
     priority: Annotated[int, FieldKey("priority", integer(-MAX_PRIORITY, MAX_PRIORITY))] = 0
+    headers: Annotated[Mapping[str, str] | None, FieldKey("headers", HEADERS)] = None
+    """The headers of every message, which middleware and `self.message.headers` see."""
     calls: Annotated[bool, FieldKey("calls", FLAG)] = False
     """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. For a job
     of separate calls, the key `window` is the number of concurrent callers.

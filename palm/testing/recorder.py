@@ -11,7 +11,7 @@ import sys
 from bisect import bisect_right
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Callable, ClassVar, Sequence
+from typing import Any, Callable, ClassVar, Mapping, Sequence
 
 from palm.core.kinds import kind_named
 from palm.core.message import JobId
@@ -69,6 +69,10 @@ class RecordedJob:
     payloads: list[bytes] = field(default_factory=list)
     count: int = 0
     job: Job[Any] | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(headers := self.options.get("headers"), Mapping):  # the test may change them for its next call
+            self.options = {**self.options, "headers": dict(headers)}
 
     def add(self, payload: Any) -> None:
         self.count += 1
@@ -350,7 +354,7 @@ def _job_tree(sent: RecordedJob, number: int, messages: str) -> Tree:
             "route": [sent.route] if isinstance(sent.route, str) else sent.route,
             "messages": {"count": len(sent.payloads), "payload": f"{messages}:job_{number}"},
             "start": format_duration(sent.at) if sent.at else None,
-            **{key: sent.options.get(key) or None for key in ("window", "deadline")},
+            **{key: sent.options.get(key) or None for key in ("window", "deadline", "headers")},
             **{key: True for key in ("ordered", "at_most_once") if sent.options.get(key)},
         }
     )

@@ -101,6 +101,8 @@ def _slug(check: str) -> str:
 
 def _relocate_paths(value: Any, source: Path, destination: Path, key: str = "") -> Any:  # a tree, list or scalar
     match value:
+        case dict() if key in ("headers", "env") and all(isinstance(child, str) for child in value.values()):
+            return value  # the user chooses these names, so `file` or `to` is not a path
         case dict():
             return {name: _relocate_paths(child, source, destination, name) for name, child in value.items()}
         case list():
