@@ -59,10 +59,18 @@ class ParquetFile:
 
     def without_provisional_types(self, table: Any) -> Any:
         """Give `untyped_columns` the null type in rows of this file, so that they settle nothing in the next sink."""
+        if not self.untyped_columns:
+            return table
+        nulls = pyarrow.chunked_array([pyarrow.nulls(len(table))])
+        columns = table.columns  # `set_column` would copy this list for each name
         for name in self.untyped_columns:
-            field = table.field(name).with_type(pyarrow.null())
-            table = table.set_column(table.schema.get_field_index(name), field, pyarrow.nulls(len(table)))
-        return table
+            columns[self.schema.get_field_index(name)] = nulls
+        return pyarrow.Table.from_arrays(columns, schema=pyarrow.schema(self._chunk_fields, table.schema.metadata))
+
+    @cached_property
+    def _chunk_fields(self) -> list[Any]:
+        untyped = set(self.untyped_columns)
+        return [field.with_type(pyarrow.null()) if field.name in untyped else field for field in self.schema]
 
     def batches(self, wanted: range, batch_rows: int) -> Iterator[Any]:
         """Yield the rows from the first of `wanted` to the end of the file. Those after `wanted` may be slow to get."""
@@ -131,7 +139,8 @@ class ParquetFile:
         if not names:
             return []
         paths = self._parquet.reader.column_paths
-        self._announce([leaf for leaf in self._leaves if paths[leaf][0] in names], range(self.row_count))
+        noted = set(names)
+        self._announce([leaf for leaf in self._leaves if paths[leaf][0] in noted], range(self.row_count))
         for batch in self._parquet.iter_batches(_EMPTY_BATCH_ROWS, columns=names, use_threads=False):
             names = [name for name in names if batch[name].null_count == len(batch)]
             if not names:
