@@ -43,6 +43,13 @@ class Tips(Tables):
     def thirds(self, frame: pandas.DataFrame) -> pandas.DataFrame:
         return frame[["id"]].assign(count=frame["count"].astype(float) / 3)
 
+    def thirds_by_cell(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        return frame[["id"]].assign(count=[None if pandas.isna(cell) else cell / 3 for cell in frame["count"]])
+
+    def without_empty(self, frame: pandas.DataFrame) -> pandas.DataFrame:
+        """`reindex` brings each column back as floats, whatever its type was."""
+        return frame.dropna(axis="columns").reindex(columns=[*frame.columns, "new"])
+
     def thirds_in_arrow(self, frame: pandas.DataFrame) -> pa.Table:
         return pa.Table.from_pandas(self.thirds(frame)).replace_schema_metadata()
 
@@ -128,6 +135,40 @@ def test_a_later_chunk_of_another_type_succeeds(sim, tmp_path, caplog, monkeypat
     }
 
 
+@both_kinds
+@settings(max_examples=scaled(6), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@given(
+    counts=st.permutations([None, 3, 100]),
+    number=st.sampled_from([pa.int64(), pa.uint8(), pa.float32(), pa.float64(), pa.decimal128(9, 0)]),
+    options=st.sampled_from([{}, {"partition_by": "id"}, {"partition_by": "id", "replace": True}]),
+)
+@example(counts=[None, 100], number=pa.int64(), options={"partition_by": "id"})
+def test_floats_that_are_made_from_any_number_are_not_rounded(caplog, direct, counts, number, options) -> None:
+    caplog.clear()
+    nights = [[pa.table({"count": pa.array([count], number)})] for count in counts]
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        with Simulation(seed=1) as sim:
+            sink = Files(folder / "out/{id}.parquet", **options)
+            run_nights(start(sim, folder), folder, nights, "tips.thirds", sink, direct)
+        with duckdb.connect() as database:
+            rows = database.execute(
+                "SELECT count FROM read_parquet(?) ORDER BY id", [f"{name}/out/**/*.parquet"]
+            ).fetchall()
+    assert rows == [(count and count / 3,) for count in counts]
+    assert warnings_in(caplog) == []
+
+
+@both_kinds
+def test_nan_in_a_column_that_is_not_a_number_does_not_make_it_one(sim, tmp_path, direct) -> None:
+    nights = [[table.drop_columns(["text", "price"])] for table in (EMPTY, FULL)]
+    sink = Files(tmp_path / "out/{id}.parquet", partition_by="id")
+    run_nights(start(sim, tmp_path), tmp_path, nights, "tips.without_empty", sink, direct)
+    lake = pq.read_table(tmp_path / "out", partitioning=HIVE).sort_by("id")
+    assert lake.field("new").equals(pa.field("new", pa.null()), check_metadata=True)
+    assert lake.drop_columns(["id", "new"]).to_pylist() == [table.to_pylist()[0] for [table] in nights]
+
+
 def test_a_client_of_an_earlier_release_gets_no_provisional_type(sim, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("palm.direct.client.publisher.Target", lambda accepts_provisional, **fields: Target(**fields))
     sink = Files(tmp_path / "out/{id}.parquet")
@@ -137,7 +178,7 @@ def test_a_client_of_an_earlier_release_gets_no_provisional_type(sim, tmp_path, 
 
 @both_kinds
 @pytest.mark.parametrize("is_retry", [False, True])
-@pytest.mark.parametrize(("function", "warnings"), [("thirds", 1), ("thirds_in_arrow", 0)])
+@pytest.mark.parametrize(("function", "warnings"), [("thirds_by_cell", 1), ("thirds", 0), ("thirds_in_arrow", 0)])
 def test_a_wrong_type_changes_no_published_file(
     sim, tmp_path, caplog, monkeypatch, direct, is_retry, function, warnings
 ):
@@ -169,7 +210,7 @@ def test_a_wrong_type_changes_no_published_file(
 @pytest.mark.parametrize("function", ["frame", "same", "parse", "row"])
 def test_a_provisional_type_settles_nothing_in_the_next_layer(sim, tmp_path, direct, function) -> None:
     client = start(sim, tmp_path)
-    layers = [("in", "thirds", "bronze"), ("bronze", function, "silver")]
+    layers = [("in", "thirds_by_cell", "bronze"), ("bronze", function, "silver")]
     (tmp_path / "in").mkdir()
     for id, table in enumerate([EMPTY, FULL]):
         pq.write_table(table.append_column("id", [[id]]), tmp_path / f"in/{id}.parquet")
@@ -215,9 +256,9 @@ def test_a_direct_job_warns_of_a_new_column_that_starts_empty(sim, tmp_path, cap
 
 def test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions(sim, tmp_path, caplog) -> None:
     client, sink = start(sim, tmp_path), Files(tmp_path / "out/{id}.parquet", partition_by="id", replace=True)
-    for id, count in enumerate(["", "6"]):
+    for id, count in enumerate(["", "18"]):
         (tmp_path / f"{id}.csv").write_text(f"id,count\n{id},{count}\n")
-        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv", types={"count": int}), "tips.parsed", into=sink)
+        client.run(f"day-{id}", Files(tmp_path / f"{id}.csv", types={"count": int}), "tips.thirds_by_cell", into=sink)
     [warning] = [message for message in caplog.messages if "the other partitions" in message]
     assert "'count' (int64, now double)" in warning and "union_by_name" not in warning
     frame = pandas.read_parquet(tmp_path / "out", schema=pa.schema({"count": "double"}))

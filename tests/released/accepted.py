@@ -189,8 +189,17 @@ ETCD_TIMEOUT_ADVICE = Difference(
     "0.8.0 advised an option that users do not have.",
     ("tests/net/test_etcd_calls.py::test_rule_14_silent_endpoint_raises_timeout",),
 )
+EMPTY_FLOATS_STAY_FLOATS = Difference(
+    "a float column without values is written as floats if the source has numbers",
+    "0.9.0 gave it the source's integer type, so that DuckDB read a later 19.99 as 20.",
+    (
+        "tests/connectors/test_empty_columns.py::test_a_wrong_type_changes_no_published_file",
+        "tests/connectors/test_empty_columns.py::test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions",
+    ),
+)
 
 ACCEPTED = (
+    EMPTY_FLOATS_STAY_FLOATS,
     LARGE_DIRECT_TABLES,
     ETCD_TIMEOUT_ADVICE,
     DELETES_IN_BULK,

@@ -38,6 +38,11 @@ TYPE_OF_KIND = {
 """The kinds whose type does not depend on their values."""
 
 
+def is_number(arrow_type: ArrowType) -> bool:
+    types = pyarrow.types
+    return bool(types.is_integer(arrow_type) or types.is_floating(arrow_type) or types.is_decimal(arrow_type))
+
+
 def is_json_text(field: ArrowField) -> bool:
     return str(field.type) == "extension<arrow.json>" or text_mark_of(field) == b"json"
 

@@ -16,6 +16,7 @@ import pyarrow.parquet
 from palm.connectors.files.formats.arrow_columns import (
     ArrowField,
     ArrowType,
+    is_number,
     with_milliseconds,
     with_wide_decimals,
     with_wide_indexes,
@@ -23,6 +24,9 @@ from palm.connectors.files.formats.arrow_columns import (
 
 _PROVISIONAL = b"palm:provisional"
 """The metadata key for the encoded type. A file keeps it, so that a replacement knows that the type is not binding."""
+
+_EMPTY_FLOAT = {b"palm:empty": b"float"}
+"""The metadata of `empty_float_field`. It reaches neither a sink's schema nor a file."""
 
 
 def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
@@ -32,11 +36,21 @@ def encode_new_types(table: Any, known: Container[str]) -> dict[str, bytes]:
     return {field.name: _encode(field.type) for field in typed}
 
 
+def empty_float_field(name: str) -> ArrowField:
+    """Return the field for a data frame's column that has only NaN, which pandas also uses for missing text."""
+    return pyarrow.field(name, pyarrow.null(), metadata=_EMPTY_FLOAT)
+
+
 def with_provisional_type(field: ArrowField, source_types: Mapping[str, bytes]) -> ArrowField:
     """Return the field for a column that is new in a sink's schema."""
+    was_float = field.metadata == _EMPTY_FLOAT
+    if was_float:
+        field = field.remove_metadata()
     if not pyarrow.types.is_null(field.type) or field.name not in source_types:
         return field
     arrow_type = _type_in_results(_decode(source_types[field.name]))
+    if was_float and is_number(arrow_type):  # the function may divide integers, and readers would round its results
+        arrow_type = pyarrow.float64()
     if _is_text(arrow_type):  # functions often parse text, and readers would turn the later numbers back into text
         return field
     if not _can_hold_nulls(arrow_type):

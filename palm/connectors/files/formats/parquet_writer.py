@@ -170,7 +170,7 @@ class FolderSchema:
     def _describe_wrong_types(self, earlier: dict[str, Any], written: Schema, columns: list[str]) -> str:
         changes = " and ".join(f"{name!r} ({earlier[name]}, now {written.field(name).type})" for name in columns)
         return (
-            f"the earlier files of {self._url} have no values and the source's type in the column {changes}, so "
+            f"the earlier files of {self._url} have no values and a provisional type in the column {changes}, so "
             "readers may convert the new values to the old type: read the folder with the new type, as in "
             f"pandas.read_parquet(folder, schema=...), or start a new job in a new folder and {_TYPED_TABLE_REMEDY}"
         )

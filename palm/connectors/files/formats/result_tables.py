@@ -126,10 +126,13 @@ def _without_notes(arrow: Any, table: Any) -> Any:
 def _with_open_types(arrow: Any, table: Any) -> Any:
     """Undo the choices that pandas makes from the values of one frame, which the next frame may not fit."""
     from palm.connectors.files.formats.arrow_columns import with_wide_decimals, with_wide_indexes  # imports pyarrow
+    from palm.connectors.files.formats.empty_columns import empty_float_field
 
-    for index, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
+    fields, columns = list(table.schema), table.columns
+    for index, (field, column) in enumerate(zip(fields, columns, strict=True)):
         if field.type == arrow.float64() and column.null_count == len(column):  # NaN stands for any missing value
-            table = table.set_column(index, field.name, arrow.nulls(len(column)))
+            fields[index], columns[index] = empty_float_field(field.name), arrow.nulls(len(column))
         elif (wide := with_wide_decimals(with_wide_indexes(field.type))) != field.type:
-            table = table.set_column(index, field.with_type(wide), column.cast(wide))
-    return table
+            fields[index], columns[index] = field.with_type(wide), column.cast(wide)
+    schema = arrow.schema(fields)
+    return table if schema == table.schema else arrow.Table.from_arrays(columns, schema=schema)

@@ -11,7 +11,7 @@ import pyarrow.compute
 import pyarrow.parquet
 from pyarrow import types
 
-from palm.connectors.files.formats.arrow_columns import completed, has_seconds, written_type
+from palm.connectors.files.formats.arrow_columns import completed, has_seconds, is_number, written_type
 from palm.connectors.files.formats.arrow_values import simplified
 from palm.connectors.files.formats.empty_columns import as_written, is_provisional, with_provisional_type
 from palm.connectors.files.formats.periods import frequency_of
@@ -154,7 +154,7 @@ def _is_same(before: Any, after: Any) -> bool:
 
 def _family_of(arrow_type: Any) -> str:
     """Return a name that types share if their values mean the same kind of thing."""
-    if types.is_integer(arrow_type) or types.is_floating(arrow_type) or types.is_decimal(arrow_type):
+    if is_number(arrow_type):
         return "number"
     if types.is_timestamp(arrow_type):
         return "instant" if arrow_type.tz else "local time"

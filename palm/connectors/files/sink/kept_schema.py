@@ -63,7 +63,7 @@ def _warn_of_changed_columns(location: Location, old: Schema, new_types: dict[st
     mistyped = {field.name: field.type for field in old if field.name in new_types and is_provisional(field)}
     if mistyped:  # unlike the null type, a provisional one also affects a merged schema
         log.warning(
-            "the other partitions of %s have no values and the source's type in the column %s, so readers may convert "
+            "the other partitions of %s have no values and a provisional type in the column %s, so readers may convert "
             "the new values to the old type: read the folder with the new type, as in "
             "pandas.read_parquet(folder, schema=...)",
             location.url,
