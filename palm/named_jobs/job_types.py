@@ -164,6 +164,15 @@ class JobTypes:
         """Return the fields of the last function's return hint."""
         return self._declared if isinstance(self._declared, dict) else {}
 
+    def without_declared(self, columns: Sequence[str]) -> JobTypes:
+        """Return a copy whose return hint lacks a sink's partition columns, which its schema would otherwise get."""
+        if not columns:
+            return self
+        types = JobTypes()
+        vars(types).update(vars(self))  # `copy` would drop the warnings, as a pickle does
+        types._declared = {name: found for name, found in self.declared_columns().items() if name not in columns}
+        return types
+
     def dict_columns(self) -> list[str]:
         """Return the fields of the last function's return hint that can have any keys."""
         return [name for name, column_type in self.declared_columns().items() if column_type == "json"]

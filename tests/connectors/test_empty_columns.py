@@ -254,6 +254,14 @@ def test_a_direct_job_warns_of_a_new_column_that_starts_empty(sim, tmp_path, cap
     assert ["'twice'" in warning for warning in warnings_in(caplog)] == [True] * warnings
 
 
+@both_kinds
+def test_a_warning_about_the_schema_of_partitions_names_the_job(sim, tmp_path, caplog, direct) -> None:
+    sink = Files(tmp_path / "out/{id}.parquet", partition_by="id")
+    run_nights(start(sim, tmp_path), tmp_path, [[EMPTY], [FULL]], "tips.doubled", sink, direct)
+    [warning] = warnings_in(caplog)
+    assert warning.startswith("job 'job': ")
+
+
 def test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions(sim, tmp_path, caplog) -> None:
     client, sink = start(sim, tmp_path), Files(tmp_path / "out/{id}.parquet", partition_by="id", replace=True)
     for id, count in enumerate(["", "18"]):

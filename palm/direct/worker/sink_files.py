@@ -17,7 +17,7 @@ from palm.connectors.files.formats.result_tables import has_tables
 from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
-from palm.connectors.files.sink.partitioning import Partitioner, hints_without
+from palm.connectors.files.sink.partitioning import Partitioner
 from palm.direct.messages import Answer, Target
 from palm.direct.splits import WrittenFile
 from palm.direct.worker.allowed import AllowedFiles
@@ -193,7 +193,7 @@ class SinkFiles:
         if self._partitioner is not None:
             lines, names = self._partitioner.split_lines(lines, types)
             partitions = [encode_partitions(names)]
-        hints = hints_without(self._types, self.target.partition_by)
+        hints = self._types.without_declared(self.target.partition_by)
         schema, tables = folder_tables(self._schema, lines, types, hints)
         self._add_tables(schema, tables, partitions)
 

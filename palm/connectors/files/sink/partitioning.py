@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import re
 from collections import defaultdict
@@ -21,7 +20,6 @@ import msgspec
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
-from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import typed_value
 from palm.payloads.column_types import ColumnType, kind_of
 
@@ -135,15 +133,6 @@ def null_columns_in(partition: str) -> list[str]:
     """Return the columns that have no value in a partition."""
     cells = (folder.partition("=") for folder in partition.split("/"))
     return [unquote(column) for column, _, value in cells if value == NULL_FOLDER]
-
-
-def hints_without(types: JobTypes, columns: Sequence[str]) -> JobTypes:
-    """Return a job's types without the declared partition columns, which a Parquet schema would otherwise get."""
-    if not columns:
-        return types
-    hints = copy.copy(types)
-    hints._declared = {name: found for name, found in types.declared_columns().items() if name not in columns}
-    return hints
 
 
 def _value_of(cell: bytes, column_type: ColumnType) -> Any:

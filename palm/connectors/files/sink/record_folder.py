@@ -20,7 +20,6 @@ from palm.connectors.files.sink.partitioning import (
     NULL_FOLDER,
     PartitionCount,
     Partitioner,
-    hints_without,
     null_columns_in,
 )
 from palm.connectors.files.sink.replacement import Replacement
@@ -202,7 +201,7 @@ class RecordFolder:
     def schema(self) -> FolderSchema:
         from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
 
-        hints = self._job.types and hints_without(self._job.types, self._columns)
+        hints = self._job.types and self._job.types.without_declared(self._columns)
         return FolderSchema(self._job._replace(types=hints), self._location.url)
 
     def written_files(self, types: ColumnType) -> WrittenFiles:
