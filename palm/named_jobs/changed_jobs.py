@@ -6,7 +6,7 @@ delete a whole partition.
 
 from __future__ import annotations
 
-from palm.named_jobs.continuation import NEW_FOLDER, find_successor, load_roots
+from palm.named_jobs.continuation import MOVE_FILE_AWAY, NEW_FOLDER, find_successor, load_roots
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
 from palm.ports.journal import Transaction
 
@@ -35,10 +35,13 @@ def _advice_for_incremental(tx: Transaction, namespace: str, job: JobInfo) -> st
     if successor := find_successor(tx, namespace, job):
         return f"Its new files are now read by the job {successor!r}, which continues it"
     reminder = "Every run of this job needs the same continues=. " if load_roots(tx, job.id) else ""
-    first_step = "" if job.state == "finished" else "let it finish with its former settings, and then "
+    first_step = obstacle = ""
+    if job.state != "finished":
+        first_step = "let it finish with its former settings, and then "
+        obstacle = f"{MOVE_FILE_AWAY}. "
     return (
         f"{reminder}To change the job without reading its files again, {first_step}use another name with "
-        f"Files(..., incremental=True, continues={job.name!r}), or with --continues. {_REBUILD}"
+        f"Files(..., incremental=True, continues={job.name!r}), or with --continues. {obstacle}{_REBUILD}"
     )
 
 

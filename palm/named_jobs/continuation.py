@@ -29,6 +29,11 @@ CONTINUED_SUFFIX = " (continued by another job)"
 
 NEW_FOLDER = "start a new job in a new folder"
 
+MOVE_FILE_AWAY = (
+    "If a file stops the job, for example with a renamed column, move that file away for one run with the former "
+    "settings, and put it back for the new job"
+)
+
 _LOCK_FINISHED = "UPDATE palm_jobs SET retries = retries WHERE state = 'finished'"
 """With its condition, this statement does not wait for the commit of a running job, whose process may be frozen."""
 
@@ -174,7 +179,7 @@ def _lock_finished(tx: Transaction, namespace: str, name: str) -> JobInfo:
         remedy = "run it to its end with its own settings"
         if not job.ledger.sent:  # a misspelt route, for example, with which it could never finish
             remedy = f"correct its settings under the name {name!r}, which is possible until it has read a row"
-        raise _refusal(name, f"it has not finished: let it finish, or {remedy}")
+        raise _refusal(name, f"it has not finished: let it finish, or {remedy}. {MOVE_FILE_AWAY}")
     return job
 
 

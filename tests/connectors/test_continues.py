@@ -20,7 +20,7 @@ from palm import Files, JobChanged, Merge
 from palm.connectors.files.source.finished_files import FinishedFiles
 from palm.connectors.files.source.full_paths import infer_root, root_of
 from palm.connectors.files.storage.locations import FileInfo, Location
-from palm.errors import BadRequest, NoSuchFunction
+from palm.errors import BadRequest, ConnectorError, NoSuchFunction
 from palm.journal.urls import open_journal
 from palm.named_jobs.continuation import continues_of, take_over
 from tests.connectors.test_incremental import Totals
@@ -259,6 +259,37 @@ def test_changed_job_is_advised_to_continue(jobs, direct):
     assert "replace" not in str(raised.value)
     jobs.run("second", route="rows.double", continues="first", direct=direct)
     assert jobs.column() == [1, 4] and not jobs.warnings()
+
+
+@both_kinds
+@pytest.mark.parametrize("route", ["rows.copy", "rows.table"])
+@pytest.mark.parametrize("others", [[], [2, 4]], ids=["alone", "among others"])
+def test_job_that_a_renamed_column_has_stopped_is_advised_to_move_the_file_away(jobs, route, others, direct):
+    def put(number, column):
+        pyarrow.parquet.write_table(pyarrow.table({"n": [number], column: ["a"]}), jobs.folder / f"in/{number}.parquet")
+
+    def load(name, column, continues=None):
+        source = Files(jobs.folder / "in", select=["n", column], incremental=True, continues=continues)
+        jobs.client.run(name, source, route, into=Files(jobs.folder / "out/{id}.jsonl"), direct=direct)
+
+    (jobs.folder / "in").mkdir()
+    put(1, "zip")
+    load("first", "zip")
+    put(3, "postcode")
+    for number in others:
+        put(number, "zip")
+    with pytest.raises(ConnectorError, match=r"3\.parquet.*no column 'zip'"):
+        load("first", "zip")
+    with pytest.raises(JobChanged, match="move that file away for one run"):
+        load("first", "postcode")
+    with pytest.raises(BadRequest, match="move that file away for one run"):
+        load("second", "postcode", continues="first")
+
+    moved = (jobs.folder / "in/3.parquet").rename(jobs.folder / "3.parquet")
+    load("first", "zip")
+    moved.rename(jobs.folder / "in/3.parquet")
+    load("second", "postcode", continues="first")
+    assert jobs.column() == sorted([1, 3, *others])
 
 
 @both_kinds
