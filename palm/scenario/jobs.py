@@ -52,7 +52,8 @@ def _read_payload(node: Node) -> str | CodeRef:
     """Parse the name of a built-in payload generator (`words` or `numbers`), or a reference to a user-defined generator
     function.
     """
-    return FUNCTION.read(node) if isinstance(node, Text) and ".py" in node.value else _GENERATOR.read(node)
+    is_function = isinstance(node, Text) and (".py" in node.value or ":" in node.value)
+    return FUNCTION.read(node) if is_function else _GENERATOR.read(node)
 
 
 PAYLOAD = Parser(

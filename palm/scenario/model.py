@@ -5,13 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
+from palm.scenario.actions.processes import Upgrade
 from palm.scenario.actions.registry import EnableSecureMode
 from palm.scenario.chaos import CHAOS, Chaos
-from palm.scenario.expectations import Expect
+from palm.scenario.expectations import Custom, Expect
 from palm.scenario.jobs import LOAD, JobBlock
+from palm.scenario.modules import Module
 from palm.scenario.parsers import NAME, TEXT, FieldKey, Parser, block_of, exact_version
 from palm.scenario.programs import PROGRAMS, ProgramBlock
 from palm.scenario.script import SCRIPT, Step
+from palm.scenario.sources import CodeRef
 from palm.scenario.stores import STORES, StoreWorkload
 from palm.scenario.world import CLOCK, LINKS, ClockBlock, LinkBlock, RunsBlock, WorldBlock
 from palm.scenario.yaml_strict import Node, Text
@@ -83,3 +86,14 @@ class Scenario:
         on, the simulated processes do not watch the registry for a change of mode.
         """
         return any(isinstance(step.action, EnableSecureMode) for step in self.script)
+
+    @property
+    def modules(self) -> list[Module]:
+        """The modules that the scenario names instead of files."""
+        named: list[object] = [server.run for server in self.world.servers.values()]
+        named += [service.run or service.setup for service in self.world.services.values()]
+        named += [job.messages.payload for job in self.load]
+        named += [program.run for program in self.programs]
+        named += [step.action.to for step in self.script if isinstance(step.action, Upgrade)]
+        named += [check.run for check in self.expect.finally_ if isinstance(check, Custom)]
+        return [code.module for code in named if isinstance(code, CodeRef) and code.module is not None]

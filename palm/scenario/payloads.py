@@ -10,9 +10,9 @@ from palm.scenario.files import lines_of
 from palm.scenario.generators import GENERATORS
 from palm.scenario.jobs import Messages
 from palm.scenario.sources import CodeRef
+from palm.scenario.user_code import function_of
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.server_files import load_function
 from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 
@@ -37,7 +37,7 @@ def _user_payloads(run: CodeRef, seed: int, job: str) -> Iterator[bytes]:
     The user's function runs outside the simulated processes, so it takes no simulated time. Raises HarnessError if the
     user's function raises an exception, yields too few payloads, or yields something other than bytes.
     """
-    name, function = run.class_name, load_function(run.file, run.class_name)
+    name, function = run.class_name, function_of(run)
     environment = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
 
     def call_sandboxed(step: Callable[[], Any]) -> Any:

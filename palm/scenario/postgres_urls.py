@@ -27,14 +27,19 @@ def parse_destination(url: str) -> Destination | None:
     return destination_of({**parameters, "dbname": unquote(parts.path[1:]), **dict(parse_qsl(parts.query))})
 
 
-def replace_urls(text: str, declared: Destination, simulated_url: str) -> str:
-    """Point each URL of the declared database in `text` at the simulated one. Its driver and settings are kept."""
+def destinations_in(text: str) -> list[Destination | None]:
+    """Return the database of each PostgreSQL URL in the text, or None for an invalid one."""
+    return [parse_destination(match[0]) for match in _URL.finditer(text)]
+
+
+def replace_urls(text: str, declared: Destination, run_url: str) -> str:
+    """Point each URL of the declared database in `text` at the run's own. Its driver and settings are kept."""
 
     def replace(match: re.Match[str]) -> str:
         if parse_destination(match[0]) != declared:
             return match[0]
         parts = urlsplit(match[0])
         settings = [pair for pair in parts.query.split("&") if not _SERVER_PARAMETER.match(pair)]
-        return urlsplit(simulated_url)._replace(scheme=parts.scheme, query="&".join(settings)).geturl()
+        return urlsplit(run_url)._replace(scheme=parts.scheme, query="&".join(settings)).geturl()
 
     return _URL.sub(replace, text)

@@ -1,8 +1,9 @@
-"""Parses references to code, such as the server class `examples/text/clean.py:Clean` or a function."""
+"""Parses references to code, such as the server class `examples/text/clean.py:Clean` or `shop.server:Shop`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Mapping
 
@@ -10,6 +11,7 @@ from palm.core.kinds import KINDS
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.files import Source, find_at, read_source
+from palm.scenario.modules import Module, find_module
 from palm.scenario.parsers import Parser
 from palm.scenario.yaml_strict import Node, Text
 
@@ -43,36 +45,46 @@ class CodeRef:
     """The command that starts a server written in another language. For such a server, `class_name` holds the reference
     to the program, exactly as written in the scenario file.
     """
+    module: Module | None = None
+    """The module to import, if the scenario names one instead of a file."""
 
 
-def _split_reference(node: Node, expected: str) -> tuple[str, str]:
-    """Split `file.py:name` into the file and the name."""
+def _read_reference(node: Node, expected: str) -> tuple[str, CodeRef]:
+    """Parse `file.py:name` or `module:name`. Return the text before the colon, and the reference."""
     if not isinstance(node, Text):
         node.reject(expected)
-    file, colon, name = node.value.rpartition(":")
-    if not colon or not file.endswith(".py") or not name.isidentifier():
+    place, _, name = node.value.rpartition(":")
+    if not name.isidentifier():
         node.reject(expected)
-    return file, name
+    if place.endswith(".py"):
+        return place, CodeRef(find_at(node, place), name, None)
+    if not re.fullmatch(_MODULE_PATTERN, place):
+        node.reject(expected)
+    module = find_module(place, node.position.file)
+    if module is None:
+        searched = "in the scenario's directory or any above it, in their src directories, or on Python's path"
+        node.reject(expected, f" (there is no such module {searched})")
+    return place, CodeRef(module.file, name, None, module=module)
 
 
 def _read_server(node: Node) -> CodeRef:
     if isinstance(node, Text) and (program := _read_program(node)) is not None:
         return program
-    file, class_name = _split_reference(node, RUN.expected)
-    path = find_at(node, file)
-    source = read_source(node, path)
-    if class_name not in source.classes:
-        node.reject(f"a class of {file}", did_you_mean(class_name, source.classes))
-    lineage = _lineage(class_name, source.bases)
-    return CodeRef(
-        path,
-        class_name,
-        source.served.get(class_name),
-        max((KINDS[name].parallel for name in lineage if name in KINDS), default=None),
-        _methods(lineage, source),
-        source.may_call_servers,
-        source.marks,
+    place, code = _read_reference(node, RUN.expected)
+    source = read_source(node, code.file)
+    may_be_exported = code.module is not None and source.may_define(code.class_name)
+    if code.class_name not in source.classes and not may_be_exported:
+        node.reject(f"a class of {place}", did_you_mean(code.class_name, source.classes))
+    lineage = _lineage(code.class_name, source.bases)
+    code = replace(
+        code,
+        parallel=max((KINDS[name].parallel for name in lineage if name in KINDS), default=None),
+        methods=_methods(lineage, source),
+        may_call_servers=source.may_call_servers,
     )
+    if code.module is not None:  # its `__main__` block does not run, and the rest of its package may have marks
+        return code
+    return replace(code, served=source.served.get(code.class_name), marks=source.marks)
 
 
 def _read_program(node: Text) -> CodeRef | None:
@@ -112,18 +124,19 @@ def _methods(lineage: list[str], source: Source) -> tuple[str, ...] | None:
 
 
 def _read_function(node: Node) -> CodeRef:
-    file, name = _split_reference(node, FUNCTION.expected)
-    path = find_at(node, file)
-    functions = read_source(node, path).functions
-    if name not in functions:
-        node.reject(f"a function of {file}", did_you_mean(name, functions))
-    return CodeRef(path, name, None)
+    place, code = _read_reference(node, FUNCTION.expected)
+    source = read_source(node, code.file)
+    if code.class_name not in source.functions:
+        node.reject(f"a function of {place}", did_you_mean(code.class_name, source.functions))
+    return code
 
 
-_PYTHON_REFERENCE = {"type": "string", "pattern": r"\.py:\w+$"}
+_MODULE_PATTERN = r"[\w-]+(\.[\w-]+)*"
+_PYTHON_REFERENCE = {"type": "string", "pattern": rf"(\.py|^{_MODULE_PATTERN}):\w+$"}
 _PROGRAM = {"type": "string", "pattern": r"(^exec:|\.(jar|[cm]?js)$)"}
 RUN = Parser(
-    "a server class such as examples/text/clean.py:Clean, or a program such as words.jar, words.js or 'exec: COMMAND'",
+    "a server class such as examples/text/clean.py:Clean or shop.server:Shop, "
+    "or a program such as words.jar, words.js or 'exec: COMMAND'",
     _read_server,
     lambda: {"anyOf": [_PYTHON_REFERENCE, _PROGRAM]},
 )
@@ -132,12 +145,7 @@ FUNCTION = Parser("a function such as checks/colours.py:all_blue", _read_functio
 
 def _callable(expected: str) -> Parser[CodeRef]:
     """Return a parser for a reference to something that its file may define, assign or import."""
-
-    def read(node: Node) -> CodeRef:
-        file, name = _split_reference(node, expected)
-        return CodeRef(find_at(node, file), name, None)
-
-    return Parser(expected, read, lambda: _PYTHON_REFERENCE)
+    return Parser(expected, lambda node: _read_reference(node, expected)[1], lambda: _PYTHON_REFERENCE)
 
 
 APP = _callable("a WSGI or ASGI application such as bank.py:app")

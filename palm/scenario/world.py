@@ -42,6 +42,7 @@ from palm.scenario.yaml_strict import Node, Text, node_at
 from palm.sim import network
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import FREE, Costs
+from palm.sim.services.postgres.addresses import Destination
 
 # -- runs and clock ---------------------------------------------------------------------------------------------------
 
@@ -295,6 +296,11 @@ class WorldBlock:
     """The environment variables to set while the scenario runs. The placeholder `{folder}` in a value is replaced by
     the path of a new temporary directory.
     """
+
+    @property
+    def database(self) -> Destination | None:
+        """The PostgreSQL database that `services` declares, if any."""
+        return next(filter(None, (service.database for service in self.services.values())), None)
 
     @property
     def zones(self) -> dict[str, str]:

@@ -6,16 +6,19 @@ process starts, and the run's verdict is then inconclusive. No step is skipped s
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from palm.scenario import actions
 from palm.scenario.actions.links import Heal, Reset
 from palm.scenario.actions.processes import Crash, MarkFault, Upgrade
 from palm.scenario.actions.registry import ChangeLeader, DropWriteReplies, LoseQuorum, RejectPasswords
+from palm.scenario.postgres_urls import destinations_in
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step, When
 from palm.scenario.targets import RegistryMembers, registry_members_of
 from palm.sim.history import EntryKind
+from palm.testbed.environment import JOURNAL
 
 PEER_PROXY_FAULTS = Reset
 """The fault types that are injected through a TCP proxy in front of each peer."""
@@ -61,9 +64,8 @@ def unsupported_parts(scenario: Scenario) -> list[str]:
     processes.
     """
     programs = [name for name, server in scenario.world.servers.items() if server.run.command]
-    blocks = {"world.services": scenario.world.services, "world.env": scenario.world.env, "programs": scenario.programs}
     return [
-        *(f"{key}: only the simulator provides it; run the file with --world sim" for key in blocks if blocks[key]),
+        *_unsupported_blocks(scenario),
         *(
             f"step {step.id}: {step.action_name}: {reason}"
             for step in scenario.script
@@ -89,13 +91,29 @@ def ignored_settings(scenario: Scenario) -> list[str]:
     return notes
 
 
+def _unsupported_blocks(scenario: Scenario) -> Iterator[str]:
+    world, remedy = scenario.world, "run the file with --world sim"
+    others = [f"{name} ({service.kind})" for name, service in world.services.items() if service.database is None]
+    if others:
+        yield f"world.services: only the simulator provides {', '.join(others)}; {remedy}"
+    # The simulator keeps a run away from these databases. Real processes would change their data.
+    for name, value in world.env.items():
+        databases = destinations_in(value)
+        if any(database is None or database != world.database for database in databases):
+            yield f"world.env: {name} names a database that world.services does not declare; declare it, or {remedy}"
+        elif name == JOURNAL and value and not databases and "{folder}" not in value:
+            yield f"world.env: {name} must name the database of world.services or a file in {{folder}}; or {remedy}"
+    if scenario.programs:
+        yield f"programs: only the simulator provides it; {remedy}"
+
+
 def _unsupported_reason(step: Step, programs: list[str]) -> str | None:
     """Return the reason why a script step cannot run on real processes, or None if it can. `programs` names the servers
     that are written in languages other than Python.
     """
     action = step.action
     if isinstance(action, actions.ClientFault | actions.JournalFault):
-        return "only the simulator runs programs and a journal; run the file with --world sim"
+        return "only the simulator injects faults into programs and the journal; run the file with --world sim"
     if isinstance(action, actions.SimulatorOnlyAction):
         return "only the simulator sees the requests, commits and writes of user code; run the file with --world sim"
     if isinstance(action, Upgrade) and action.to.command:

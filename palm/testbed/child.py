@@ -22,6 +22,9 @@ from palm.ports.child import ChildConfig, Parent
 from palm.runtime.user_code.loading.packages import enter_package
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
+from palm.scenario.modules import Module, add_to_path
+from palm.scenario.sources import CodeRef
+from palm.scenario.user_code import import_from
 from palm.sim.history import Entry, EntryKind
 from palm.sim.user_code.server_files import as_script
 from palm.testbed.host import CallPadding
@@ -31,9 +34,10 @@ from palm.testbed.mark_faults import MarkFaults
 class Settings(NamedTuple):
     """The configuration that a server instance passes to its child process."""
 
-    file: str
-    class_name: str
+    code: CodeRef
+    modules: list[Module]
     server: str
+    journal: str
     registry: EtcdSettings
     make_padding: Callable[[], CallPadding]
     mark_faults: tuple[tuple[int, MarkFault], ...]
@@ -46,6 +50,13 @@ def start_child(settings: Settings, config: ChildConfig, parent: Parent) -> Chil
     command = [sys.executable, "-m", "palm.testbed.child"]
     adapter = PythonAdapter((config, logging.WARNING, settings), [fd for fd, _ in settings.mark_faults])
     return ChildProcess(command, os.environ, adapter, parent)
+
+
+def load_code(code: CodeRef) -> Callable[..., object]:
+    """Load a class or function that the scenario names, without the simulator's sandbox."""
+    if code.module is None:
+        return class_of(str(code.file), code.class_name)
+    return import_from(code.module, code.class_name)
 
 
 def class_of(file: str, class_name: str) -> Callable[[], object]:
@@ -85,11 +96,13 @@ def _main() -> int:
         mark_faults.on_entry(Entry(0, EntryKind.MARK, server=settings.server, detail=name))
 
     def make() -> object:
-        server = class_of(settings.file, settings.class_name)()
+        add_to_path(settings.modules)
+        server = load_code(settings.code)()
         context = ProcessContext(
             settings.server,
             lambda name: NetWorld(settings.registry, cluster="palm", name=name, log=lambda text: None),
             marked,
+            journal=settings.journal,
         )
         bind(server, context)
         return server

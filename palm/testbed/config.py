@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
+from palm.scenario.sources import CodeRef
 from palm.testbed.clock import RealClock
 
 
@@ -42,11 +43,13 @@ class ProcessConfig:
     """The file descriptors of the semaphores that limit how many times a fault is injected, one for each fault that has
     such a limit (see `palm.testbed.tokens`).
     """
+    variables: dict[str, str] = field(default_factory=dict, repr=False)
+    """The scenario's environment variables, with the run's own database and directory."""
     server: str = ""
     index: int = 0
     incarnation: int = 0
-    upgraded: tuple[str, str] | None = None
-    """The file and server class to run after an upgrade, instead of the ones that the scenario file names. None if
+    upgraded: CodeRef | None = None
+    """The server class to run after an upgrade, instead of the one that the scenario file names. None if
     there has been no upgrade.
     """
     record: str = ""

@@ -14,6 +14,7 @@ from typing import Any, Callable
 from palm.core.message import Peer
 from palm.errors import HarnessError
 from palm.net.children.fork_server import ForkServer
+from palm.scenario.sources import CodeRef
 from palm.sim.history import EntryKind
 from palm.sim.recorder import Recorder
 from palm.testbed.channel import Channel
@@ -32,10 +33,8 @@ class InstanceSlot:
     server: str
     index: int
     machine: str
-    upgraded: tuple[str, str] | None = None
-    """The Python file and server class to use at this instance's next start. Set only if an upgrade has replaced the
-    file and class that the scenario specifies.
-    """
+    upgraded: CodeRef | None = None
+    """The server class to use at this instance's next start, if an upgrade has replaced that of the scenario."""
     disk_is_full: bool = False
     current: RunProcess | None = None
     starts: int = 0

@@ -26,6 +26,7 @@ from palm.testbed.agent import Agent
 from palm.testbed.channel import Channel
 from palm.testbed.client import ClientProcess
 from palm.testbed.config import ProcessConfig, RunSettings
+from palm.testbed.environment import enter_environment
 from palm.testbed.scale import load_scaled
 from palm.testbed.server import ServerProcess
 
@@ -51,6 +52,7 @@ async def _main(scenario: Scenario, seed: int, sock: socket.socket, main_thread:
     channel = await Channel.from_socket(sock)
     try:
         agent = Agent(await _read_config(channel), scenario, seed, channel, main_thread)
+        enter_environment(scenario, agent.config.variables)
         process: ServerProcess | ClientProcess
         if agent.config.server:
             process = await main_thread.call(lambda: ServerProcess(agent))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Callable, Sequence
 
@@ -22,8 +24,11 @@ from palm.scenario.scenario import Scenario
 from palm.sim.history import History, results_of
 from palm.sim.kernel import NANOSECONDS
 from palm.testbed.capabilities import ignored_settings, unsupported_parts
+from palm.testbed.config import RunSettings
+from palm.testbed.environment import JOURNAL, throwaway_database, variables_of
 from palm.testbed.etcd import RealEtcd, local_etcd
 from palm.testbed.instances import InstanceSlot
+from palm.testbed.isolated import call_isolated, prepare_database
 from palm.testbed.scale import expand_chaos, scaled
 from palm.testbed.testbed import COMMAND, RealTestbed
 
@@ -83,45 +88,46 @@ def run_real(
             history=History(entries=(), end_ns=0, seed=seed),
             wall_s=0.0,
         )
-    with tempfile.TemporaryDirectory(prefix="palm-real-") as folder:
-        return asyncio.run(_run(scaled_scenario, file, seed, scale, Path(folder), command, make_etcd, record))
-
-
-async def _run(
-    scenario: Scenario,
-    file: str,
-    seed: int,
-    scale: float,
-    folder: Path,
-    command: Sequence[str],
-    make_etcd: Callable[[Path, int], RealEtcd],
-    record: str,
-) -> RealResult:
+    settings = RunSettings(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
     begin = time.perf_counter()
-    testbed = RealTestbed(scenario, file, seed, scale, folder, command, make_etcd, record)
-    try:
-        await testbed.open()
-        script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, seed)
-        await testbed.start_run()
-        script.begin()
-        await _run_phases(scenario, testbed, script)
-        left_open = await testbed.left_open()
-        testbed.raise_if_failed()
-        history = _history(scenario, testbed, script, left_open)
-    finally:
-        await testbed.close()
-    checks = tuple(evaluate_checks(scenario, history))
+    with tempfile.TemporaryDirectory(prefix="palm-real-") as folder, throwaway_database(scenario) as database_url:
+        variables = variables_of(scenario, Path(folder), database_url)
+        if database_url or variables.get(JOURNAL):
+            call_isolated(settings, variables, prepare_database, database_url)
+        make_testbed = partial(
+            RealTestbed, scaled_scenario, settings, variables, Path(folder), command, make_etcd, record
+        )
+        testbed, history = asyncio.run(_run(scaled_scenario, make_testbed))
+        if variables or scenario.modules:
+            checks = tuple(call_isolated(settings, variables, evaluate_checks, history))
+        else:
+            checks = tuple(evaluate_checks(scaled_scenario, history))
     return RealResult(
         scenario=scenario.name,
         seed=seed,
         verdict=worst_verdict(checks),
         checks=checks,
-        skipped=(*ignored_settings(scenario), *_unaffected_calls(testbed)),
+        skipped=(*ignored_settings(scaled_scenario), *_unaffected_calls(testbed)),
         refused=tuple(testbed.refused),
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
         wall_s=time.perf_counter() - begin,
     )
+
+
+async def _run(scenario: Scenario, make_testbed: Callable[[], RealTestbed]) -> tuple[RealTestbed, History]:
+    testbed = make_testbed()
+    try:
+        await testbed.open()
+        script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, testbed.clock.seed)
+        await testbed.start_run()
+        script.begin()
+        await _run_phases(scenario, testbed, script)
+        left_open = await testbed.left_open()
+        testbed.raise_if_failed()
+        return testbed, _history(scenario, testbed, script, left_open)
+    finally:
+        await testbed.close()
 
 
 async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:
@@ -145,6 +151,8 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
         clock.limit_ns,
         max(last_check_deadline(scenario, active), min(recovery_deadline(active), real_clock.now + SETTLE_NS)),
     )
+    if scenario.world.env.get(JOURNAL):  # tasks get as long as in the simulator
+        await asyncio.sleep(max(0, until - real_clock.now) / NANOSECONDS)
     while real_clock.now < until and not await _has_settled(scenario, testbed, script):
         await asyncio.sleep(CHECK_INTERVAL_S)
 

@@ -22,13 +22,15 @@ from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
+from palm.server.dispatching import start_dispatcher
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.leaks import held_by_instance, open_jobs
 from palm.sim.recorder import ServerInstrument
 from palm.testbed.agent import Agent
-from palm.testbed.child import Settings, class_of, start_child
+from palm.testbed.child import Settings, load_code, start_child
 from palm.testbed.disk import FAILED_COMMITS, CountedDisk
+from palm.testbed.environment import JOURNAL
 from palm.testbed.host import CallPadding
 from palm.testbed.mark_faults import MarkFaults
 from palm.testbed.program import Program
@@ -38,6 +40,7 @@ class ServerProcess:
     """Runs one server instance and executes the scenario runner's commands for it."""
 
     _loop: asyncio.AbstractEventLoop
+    _context: ProcessContext
 
     def __init__(self, agent: Agent) -> None:
         """Load the Python file that defines the server class. The constructor must be called on the main thread."""
@@ -45,9 +48,10 @@ class ServerProcess:
         config = agent.config
         self._block = agent.scenario.world.servers[config.server]
         run = self._block.run
-        self._file = config.upgraded or (str(run.file), run.class_name)
+        self._code = config.upgraded or run
+        self._journal = config.variables.get(JOURNAL, "")
         self._program = Program(run.command) if run.command and not config.upgraded else None
-        self._make = class_of(*self._file) if self._program is None else self._program.make
+        self._make = load_code(self._code) if self._program is None else self._program.make
         self._instance: ServerInstance | None = None
         self._nested_worlds: list[NetWorld] = []
         self._drain_task: asyncio.Task[None] | None = None
@@ -69,7 +73,9 @@ class ServerProcess:
         storage = self._open_disk() if block.memory == "durable" else None
         host = agent.host(Peer(config.peers[0]), port=0 if block.port is None else block.port + config.index)
         instrument = agent.with_recorder(ServerInstrument(agent.outbox, config.server, config.name, config.peers[0]))
-        context = ProcessContext(config.server, self._nested_world, instrument.marks)
+        context = self._context = ProcessContext(
+            config.server, self._nested_world, instrument.marks, journal=self._journal
+        )
         instance = self._instance = ServerInstance(
             host,
             config.server,
@@ -99,6 +105,8 @@ class ServerProcess:
             await self._exit(restart=str(error))
         except (NameTaken, StartFailed) as error:
             await self._exit(refused=str(error))
+        if self._journal and self._drain_task is None:
+            start_dispatcher(instance, context)
 
     def _open_disk(self) -> CountedDisk:
         agent, config = self._agent, self._agent.config
@@ -112,14 +120,20 @@ class ServerProcess:
 
     def _child_starter(self, context: ProcessContext) -> StartChild:
         agent, config, block = self._agent, self._agent.config, self._block
-        file, class_name = self._file
         key = DrawKey(agent.clock.seed, f"{config.name}/{config.incarnation}/children")
         make_padding = partial(CallPadding, block.service, block.cpu.handling, key)
         if self._program is not None:
             return partial(self._program.start, context, make_padding())
-        return partial(
-            start_child, Settings(file, class_name, config.server, agent.settings, make_padding, self._mark_faults())
+        settings = Settings(
+            self._code,
+            agent.scenario.modules,
+            config.server,
+            self._journal,
+            agent.settings,
+            make_padding,
+            self._mark_faults(),
         )
+        return partial(start_child, settings)
 
     def _mark_faults(self) -> tuple[tuple[int, MarkFault], ...]:
         steps = ((fd, self._agent.faults.steps.get(step)) for step, fd in self._agent.config.tokens.items())
@@ -140,7 +154,8 @@ class ServerProcess:
 
     def _nested_world(self, name: str) -> ClientWorld:
         submit = self._loop.call_soon_threadsafe  # called by user code, on any thread
-        submit(lambda: self._agent.channel.send(nested=self._agent.config.server))
+        if name != "tasks":  # every dispatcher has a client, whether or not a function makes calls
+            submit(lambda: self._agent.channel.send(nested=self._agent.config.server))
         world = NetWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
         self._nested_worlds.append(world)
         return world
@@ -167,7 +182,7 @@ class ServerProcess:
         self._agent.channel.send(draining=True)
         while self._instance is None or not self._instance.registration.registrations:
             await asyncio.sleep(0.05)  # if it is still starting, drain once it has registered
-        await self._instance.drain()
+        await self._context.drain(self._instance.host, self._instance.drain, InstanceSettings().drain_s)
         await self._instance.aclose()
         await self._exit()
 

@@ -58,15 +58,14 @@ class RealTestbed:
     def __init__(
         self,
         scenario: Scenario,
-        file: str,
-        seed: int,
-        scale: float,
+        settings: RunSettings,
+        variables: dict[str, str],
         folder: Path,
         command: Sequence[str] = COMMAND,
         make_etcd: Callable[[Path, int], RealEtcd] = local_etcd,
         record: str = "",
     ) -> None:
-        self.clock = RealClock(seed)
+        self.clock = RealClock(settings.seed)
         self.recorder = Recorder(self.clock)
         self.collector = Collector(self.recorder)
         self.instances: dict[str, list[InstanceSlot]] = {
@@ -80,6 +79,7 @@ class RealTestbed:
         self._failed = ""
         """The first error that invalidates the run, if any."""
         self._scenario = scenario
+        self._variables = variables
         self._folder = folder
         self._record = record and os.path.abspath(record)
         self._started: dict[Peer, RunProcess] = {}
@@ -91,9 +91,8 @@ class RealTestbed:
         self._tokens = {
             step.id: Tokens() for step in scenario.script if isinstance(step.action, MarkFault | DropWriteReplies)
         }
-        start = RunSettings(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
         inherited = [tokens.fd for tokens in self._tokens.values()]
-        self._fork_server = ForkServer([*command, json.dumps(asdict(start))], inherited)
+        self._fork_server = ForkServer([*command, json.dumps(asdict(settings))], inherited)
         self._etcd = make_etcd(folder, requirements_of(scenario).members)
         self.registry = EtcdFaults(
             self._etcd,
@@ -210,7 +209,7 @@ class RealTestbed:
 
     def upgrade(self, instances: Sequence[InstanceSlot], server_class: CodeRef) -> None:
         for slot in instances:
-            slot.upgraded = str(server_class.file), server_class.class_name
+            slot.upgraded = server_class
             if slot.current is None or not slot.is_up:
                 self.start(slot)
             elif not slot.is_draining:
@@ -300,6 +299,7 @@ class RealTestbed:
             etcd=list(self._etcd.endpoints),
             folder=str(self._folder),
             tokens={step: tokens.fd for step, tokens in self._tokens.items()},
+            variables=self._variables,
             server=slot.server,
             index=slot.index,
             incarnation=slot.starts,

@@ -197,8 +197,14 @@ EMPTY_FLOATS_STAY_FLOATS = Difference(
         "tests/connectors/test_empty_columns.py::test_a_replacement_warns_of_a_wrong_provisional_type_in_other_partitions",
     ),
 )
+REAL_RUN_TAKES_ENV = Difference(
+    "a scenario with `env` runs on real processes",
+    "0.9.0 refused it, so an ordinary service could only be simulated.",
+    ("tests/scenario/test_services.py::test_real_run_lists_the_simulator_only_features",),
+)
 
 ACCEPTED = (
+    REAL_RUN_TAKES_ENV,
     EMPTY_FLOATS_STAY_FLOATS,
     LARGE_DIRECT_TABLES,
     ETCD_TIMEOUT_ADVICE,

@@ -110,4 +110,4 @@ def test_mistake_in_services_is_reported(tmp_path: Path, old: str, new: str, mes
 
 def test_real_run_lists_the_simulator_only_features(tmp_path: Path) -> None:
     reasons = unsupported_parts(scenario(tmp_path))
-    assert [reason.partition(":")[0] for reason in reasons] == ["world.services", "world.env", "step die"]
+    assert [reason.partition(":")[0] for reason in reasons] == ["world.services", "step die"]

@@ -59,7 +59,8 @@ def add_arguments(parser: CommandParser) -> None:
         "--world",
         choices=["sim", "real"],
         default="sim",
-        help="run in the simulator or on real processes (default: sim)",
+        help="run in the simulator or on real processes (default: sim); a real run replaces the database's URL in "
+        "`env`, but cannot redirect a URL in the code or in a .env file",
     )
     parser.add_argument(
         "--etcd",
@@ -67,7 +68,7 @@ def add_arguments(parser: CommandParser) -> None:
         default="local",
         help="how to run etcd for --world real (default: local; containers use $PALM_ETCD_IMAGE)",
     )
-    parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one")
+    parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one (see --world)")
     parser.add_argument(
         "--scale", type=_scale, default=1.0, metavar="F", help="multiply a real run's message counts and times by F"
     )

@@ -18,11 +18,13 @@ from palm.lab.shrink.candidates import Target
 from palm.scenario.document import Tree, quote, read, unquote, write
 from palm.scenario.files import find
 from palm.scenario.model import FOUND_FORMAT_VERSION
+from palm.scenario.modules import find_module
 from palm.scenario.run.chaos import as_plain_script
 from palm.scenario.yaml_strict import read_file
 
 _HASH_CHARS = 8
 _PATH_KEYS = {"run", "setup", "to", "file", "empirical", "calibration"}
+_MODULE_REFERENCE = re.compile(r"""\b(?:run|setup|to|payload): ["']?([\w-][\w.-]*)(?<!\.py):\w""")
 
 
 def folder_of(path: Path) -> Path:
@@ -39,7 +41,11 @@ def folder_of(path: Path) -> Path:
 
 def write_found(text: str, source: Path, seed: int, target: Target, explanation: str, trace_hash: str) -> Path:
     """Save a minimized scenario, adjusting its relative paths to the new location, and return the new file's path."""
-    folder = _writable_folder(folder_of(source))
+    folder = folder_of(source)
+    names = _MODULE_REFERENCE.findall(text)
+    if any(find_module(name, str(folder / source.name)) != find_module(name, str(source)) for name in names):
+        folder = source.absolute().parent / "found"  # unlike a path, a module's name cannot be adjusted
+    folder = _writable_folder(folder)
     destination = folder / f"{_slug(target.check)}-{trace_hash[:_HASH_CHARS]}.yaml"
     tree = _relocate_paths(read(text, str(source)), source, destination)
     rest = {key: value for key, value in tree.items() if key not in ("palm", "name", "about", "runs")}

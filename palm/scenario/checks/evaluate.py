@@ -61,8 +61,9 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import CodeRef
+from palm.scenario.user_code import function_of
 from palm.sim.history import History, Interval, ProgramEnd
-from palm.sim.user_code.server_files import load_function, services_reachable
+from palm.sim.user_code.server_files import services_reachable
 from palm.sim.user_code.user_files import describe_error
 
 _PLAIN_CHECKERS: Mapping[type[Check], Callable[..., CheckResult]] = {
@@ -239,7 +240,7 @@ def _message_keys(job: JobBlock, instance_name: str, seed: int) -> list[bytes]:
 def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
     try:
         with services_reachable(history.seed):
-            problem = load_function(function.file, function.class_name)(history)
+            problem = function_of(function)(history)
     except AssertionError as error:
         problem = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything

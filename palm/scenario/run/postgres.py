@@ -13,12 +13,12 @@ from unittest import SkipTest
 from palm.errors import ScenarioError
 from palm.scenario.postgres_urls import replace_urls
 from palm.scenario.sources import CodeRef
+from palm.scenario.user_code import function_of
 from palm.sim.services.postgres.addresses import Destination
 from palm.sim.services.postgres.server import REQUIREMENT, shared_server
 from palm.sim.services.services import Services
 from palm.sim.user_code.environment import thread
 from palm.sim.user_code.patching.patches import patched
-from palm.sim.user_code.server_files import load_function
 from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.sim.user_code.user_files import describe_error
 
@@ -50,7 +50,7 @@ class _Setup:
 
     def __call__(self, url: str) -> None:
         file, name = self.function.file, self.function.class_name
-        setup = load_function(file, name)
+        setup = function_of(self.function)
         try:
             with patched(thread, "test_clocks", (_SetupClock(),)):
                 if inspect.iscoroutine(result := setup(url)):

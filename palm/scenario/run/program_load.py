@@ -5,11 +5,11 @@ from __future__ import annotations
 from palm import errors
 from palm.client.client import Client
 from palm.scenario.programs import ProgramBlock
+from palm.scenario.user_code import function_of
 from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.portal import SimWorld
-from palm.sim.user_code.server_files import load_function
 from palm.sim.user_code.user_files import describe_error
 
 RESTART_AFTER_NS = NANOSECONDS
@@ -21,7 +21,7 @@ class ProgramLoad:
         self.client = SimWorld(cluster, block.id, block.host)
         self.has_ended = False
         self._kernel = cluster.world.kernel
-        self._main = load_function(block.run.file, block.run.class_name)
+        self._main = function_of(block.run)
         self._starts = 0
         self._error = ""
         self.client.on_kill.append(self._restart)

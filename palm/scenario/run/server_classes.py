@@ -10,7 +10,7 @@ from typing import Any
 from palm.scenario.actions.processes import Upgrade
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import CodeRef
-from palm.sim.user_code.server_files import load_class
+from palm.scenario.user_code import server_of
 
 
 def class_of(run: CodeRef, seed: int) -> Callable[[], object]:
@@ -20,7 +20,7 @@ def class_of(run: CodeRef, seed: int) -> Callable[[], object]:
     if run.command:
         factory: Callable[[], object] = _external_programs().simulated(run.command)
         return factory
-    return load_class(run.file, run.class_name, seed)
+    return server_of(run, seed)
 
 
 def import_external_programs(scenario: Scenario) -> None:

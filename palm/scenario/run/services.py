@@ -14,8 +14,10 @@ from palm.errors import BadRequest, HarnessError, ScenarioError
 from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
+from palm.scenario.modules import unload
 from palm.scenario.primitives import ActionResult, count_from_now
 from palm.scenario.run.postgres import start_postgres
+from palm.scenario.user_code import function_of
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
@@ -23,7 +25,6 @@ from palm.sim.services.services import Services
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
 from palm.sim.user_code.filesystem.run_folder import create_run_folder
 from palm.sim.user_code.patching.patches import set_environment_variables
-from palm.sim.user_code.server_files import load_function
 from palm.sim.world import World
 
 
@@ -60,12 +61,13 @@ def start_services(scenario: Scenario, world: World) -> None:
         try:
             if block.database is not None:
                 url = start_postgres(services, block.database, block.setup, scenario.world.env)
+                unload(scenario.modules)  # only the first run calls `setup`, and must equal the later ones
                 service = find_service(world.kernel, url)
                 service.aliases = {block.url}  # not "postgres", which another service may have as its name
             elif block.run is None:
                 service = services.add_redis(block.url)
             else:
-                service = services.add_http(block.url, load_function(block.run.file, block.run.class_name))
+                service = services.add_http(block.url, function_of(block.run))
         except (BadRequest, HarnessError, ScenarioError) as error:
             position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
             raise ScenarioError(f"{position}: {error}") from error
