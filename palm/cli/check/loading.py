@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from functools import wraps
 from importlib import import_module
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
@@ -15,7 +17,7 @@ from types import ModuleType
 
 from palm.cli.loading import run_program
 from palm.cli.run_server_arguments import ServerSpec
-from palm.errors import BadRequest
+from palm.errors import BadRequest, PalmError
 from palm.process.program import Program
 from palm.sim.user_code.user_files import describe_error
 from palm.testing.checker import django_project
@@ -23,6 +25,7 @@ from palm.testing.checker.connections import SetupConnections
 from palm.testing.checker.drivers import patch_drivers
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.subject import Setup, Subject
+from palm.testing.empty_directory import empty_directory_hint
 from palm.testing.simulate import Simulation
 
 
@@ -39,23 +42,49 @@ def load_subject(program: Program, setup_name: str | None, guard: Guard) -> Subj
     module = _tasks_module(program)
     sys.path.insert(0, os.path.dirname(program.real_file) if file and not module else program.folder)
     sys.path.append(program.folder)
-    setup = _load_setup(setup_name, program.folder) if setup_name else None
-    if setup is not None:
-        # The server may read environment variables at import. If the function fails in a run too, that run reports it.
-        with suppress(Exception), Simulation() as sim, guard.serving(sim):
-            try:
-                setup(sim)
-            finally:
-                SetupConnections().close()
-        guard.files.reset()
-    tasks = django_project.task_server(module) if module else None
-    server, name, functions = tasks or _load_server(program, file, guard)
+    setup, setup_problem = None, ""
+    try:
+        if setup_name:
+            setup = _with_database_access(_load_setup(setup_name, program.folder), guard)
+            setup_problem = _set_up_before_import(setup, guard)
+        tasks = django_project.task_server(module) if module else None
+        server, name, functions = tasks or _load_server(program, file, guard)
+    except PalmError as error:
+        if error.__cause__ is None:  # none of the user's code has raised
+            raise
+        lines = str(error), setup_problem, empty_directory_hint(error, guard.project)
+        raise BadRequest("\n".join(filter(None, lines))) from error
     guard.files.keep()
     if tasks or django_project.has_tasks() or django_project.has_database():
         refused_at_import = list(guard.refusals)
         setup = django_project.with_database_and_workers(setup, guard, is_server=tasks is None)
         guard.refusals += refused_at_import
     return Subject(server, name, functions, setup)
+
+
+def _with_database_access(setup: Setup, guard: Guard) -> Setup:
+    @wraps(setup)
+    def run(sim: Simulation) -> None:
+        with guard.setting_up():
+            if inspect.iscoroutine(pending := setup(sim)):
+                sim.complete(pending)
+
+    return run
+
+
+def _set_up_before_import(setup: Setup, guard: Guard) -> str:
+    """Set the environment variables that the server may read at import. Returns a description of any failure."""
+    problem = ""
+    try:
+        with Simulation() as sim, guard.serving(sim):
+            try:
+                setup(sim)
+            finally:
+                SetupConnections().close()
+    except Exception as error:  # it may need the import first; if it fails in a run too, that run reports it
+        problem = f"Before that, the set-up function raised {describe_error(error)}"
+    guard.files.reset()
+    return problem
 
 
 def _tasks_module(program: Program) -> str:

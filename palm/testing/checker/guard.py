@@ -26,6 +26,7 @@ from urllib.parse import quote, urlsplit
 from hypothesis.configuration import set_hypothesis_home_dir
 
 from palm.sim.services.postgres import backend, server
+from palm.sim.services.postgres.start import served_addresses
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
 from palm.sim.user_code.filesystem.files import path_in_folder
@@ -73,6 +74,7 @@ class Guard:
 
     Attributes:
         folder: The working directory of every run.
+        project: The directory in which the user has started the command.
         own_files: The source files of the command that it does not restrict, such as those that manage PostgreSQL.
         refusals: What the guard has refused during the import or the current run, even if the code caught the error.
     """
@@ -81,7 +83,9 @@ class Guard:
         self.own_files = {backend.__file__, server.__file__, run_files.__file__}
         self.files = run_files.RunFiles()
         self.folder = self.files.folder
+        self.project = Path.cwd()
         self.refusals: list[str] = []
+        self._is_setting_up = False
         self._sim: Simulation | None = None
         self._real_connect = sqlite3.connect
         sys.pycache_prefix = sys.pycache_prefix and os.path.abspath(sys.pycache_prefix)
@@ -109,11 +113,22 @@ class Guard:
         finally:
             self._sim = None
 
+    @contextmanager
+    def setting_up(self) -> Iterator[None]:
+        """Allow real connections to the simulation's own database. An async migration runs on a real event loop."""
+        self._is_setting_up = True
+        try:
+            yield
+        finally:
+            self._is_setting_up = False
+
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in _EVENTS or (event == "open" and not arguments[2] & _WRITE_FLAGS):
             return
         if event in _NETWORK_EVENTS:
             address = arguments[_NETWORK_EVENTS[event]]
+            if event == "socket.connect" and self._is_setting_up and address in served_addresses:
+                return
             self._refuse_unless_own(f"use a real socket for {address!r}: {_CONNECT_LATER}")
         elif event in _PROCESS_EVENTS:
             if event != "os.kill" or (arguments[0] != os.getpid() and arguments[1]):
