@@ -1,51 +1,86 @@
-"""Tests the web application and its server together in the simulator: `pytest examples/web`."""
+"""Four ways to test the service in the simulator, all with the set-up of `inventory.testing`."""
 
-import httpx
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from inventory.errors import NameTaken, NotFound, NotLoggedIn, OutOfStock
+from inventory.server import Inventory, Receipt
+from inventory.testing import ANN, prepare, stock_adds_up
 
-import palm.otel
-from examples.web.app import app, send_user
-from examples.web.inventory import Inventory
-from palm.testing import simulate
+from palm.testing import PalmMachine, Simulation, explore
 
-ANN, BOB = {"X-User": "ann"}, {"X-User": "bob"}
+ORDERS = st.fixed_dictionaries({"item": st.sampled_from(["rope", "tar"]), "count": st.integers(1, 3)})
+
+
+@pytest.fixture(autouse=True)
+def restore_environment(monkeypatch):
+    for name in ("DATABASE_URL", "PASSWORD_ITERATIONS"):
+        monkeypatch.setenv(name, "")
+
+
+def start(sim):
+    prepare(sim)
+    sim.serve(Inventory, instances=2)
+    return sim.client()
 
 
 @pytest.fixture
-def spans():
-    exporter, provider = InMemorySpanExporter(), TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    palm.otel.instrument(provider)
-    yield exporter
-    palm.otel.uninstrument()
+def client():
+    with Simulation() as sim:
+        yield start(sim)
 
 
-@pytest.fixture
-def request_(spans):
-    """A function that sends an HTTP request to the application, and returns the response."""
-    with simulate(Inventory, name="inventory", seed=1) as sim:
-        app.state.client = sim.async_client(name="shop", middleware=[send_user])
-        http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
-        yield lambda method, path, headers=None: sim.complete(http.request(method, path, headers=headers))
+def test_only_the_buyer_can_cancel_an_order(client):
+    login = client.remote(Inventory.sign_up)("bob", "secret")
+    bob = {"authorization": f"Bearer {login.token}"}
+    receipt = client.remote(Inventory.order, headers=bob)("tar", 2)
+    with pytest.raises(NotFound):
+        client.remote(Inventory.cancel, headers=ANN)(receipt.id)
+    client.remote(Inventory.cancel, headers=bob)(receipt.id)
+    assert client.remote(Inventory.stock)("tar") == 2
 
 
-def test_users_see_only_their_own_orders(request_):
-    assert request_("POST", "/orders/rope?count=2", ANN).json() == {"item": "rope", "count": 2}
-    assert request_("POST", "/orders/tar", BOB).status_code == 200
-    assert request_("GET", "/orders", ANN).json() == [{"item": "rope", "count": 2}]
-    assert request_("GET", "/orders").status_code == 403
+def test_rejected_calls_say_why(client):
+    with pytest.raises(NotLoggedIn):
+        client.remote(Inventory.orders)()
+    with pytest.raises(NotLoggedIn):
+        client.remote(Inventory.log_in)("ann", "wrong")
+    with pytest.raises(NameTaken):
+        client.remote(Inventory.sign_up)("ann", "secret")
+    with pytest.raises(OutOfStock) as raised:
+        client.remote(Inventory.order, headers=ANN)("tar", 3)
+    assert raised.value.details == {"left": 2}
 
 
-def test_failed_order_is_rolled_back(request_):
-    assert request_("POST", "/orders/tar?count=3", ANN).status_code == 409
-    assert request_("GET", "/orders", ANN).json() == []
+@settings(max_examples=10, deadline=None)
+@given(orders=st.lists(ORDERS, min_size=1, max_size=4))
+def test_each_accepted_order_is_listed(orders):
+    with Simulation() as sim:
+        client = start(sim)
+        receipts = client.map(orders, "inventory.order", headers=ANN, returns=Receipt, errors="skip")
+        accepted = {receipt.id for receipt in receipts}
+        assert {receipt.id for receipt in client.remote(Inventory.orders, headers=ANN)()} == accepted
+        stock_adds_up()
 
 
-def test_server_span_continues_the_trace_of_the_application(request_, spans):
-    request_("GET", "/orders", ANN)
-    server, client = spans.get_finished_spans()
-    assert (server.context.trace_id, server.parent.span_id) == (client.context.trace_id, client.context.span_id)
-    assert (server.name, server.attributes["palm.caller"]) == ("inventory/orders", "shop")
+@explore
+def test_each_order_is_taken_once(sim):
+    client = start(sim)
+    list(client.map([{"item": "rope"}] * 2, "inventory.order", headers=ANN))
+    assert client.remote(Inventory.stock)("rope") == 998
+
+
+class InventoryUnderFaults(PalmMachine):
+    server, route = Inventory, "inventory.order"
+    payload = ORDERS
+    palm_headers = ANN
+
+    def palm_setup(self, sim):
+        prepare(sim)
+
+    def judge(self, sent, results):
+        stock_adds_up()
+
+
+TestInventory = InventoryUnderFaults.TestCase
+TestInventory.settings = settings(TestInventory.settings, max_examples=10)

@@ -1,0 +1,1 @@
+"""A web service that sells items from a stock. Its guide is docs/web-service.md."""
