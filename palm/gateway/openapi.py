@@ -43,6 +43,12 @@ _SCHEMAS = {
             "detail": _STRING,
             "error": _STRING | {"description": "The name of PALM's exception, such as HandlerFailed"},
             "definite": {"type": "boolean", "description": "If false, the function may have run"},
+            "kind": _STRING | {"description": "For HandlerFailed: the name of the class that the function raised"},
+            "text": _STRING | {"description": "For HandlerFailed: the message of that exception"},
+            "details": {
+                "description": "Present only if the function raised an ApplicationError, which has chosen the 4xx "
+                "status: that error's data, or null"
+            },
         },
     },
     "Accepted": {
@@ -142,6 +148,8 @@ def _call_paths(functions: list[str], signatures: Mapping[str, Json]) -> Json:
     for route, function in signatures.items():
         action, result = ("stream", _RESULTS) if function["streams"] else ("call", function["result"])
         operation = _operation(f"{action}.{route}", f"Call {route}", result, call[1:], function["payload"])
+        if function.get("description"):
+            operation["description"] = function["description"]
         if function["optional"]:
             operation["responses"]["204"] = {"description": "The function returned None"}
         paths[f"/{action}/{route}"] = {"post": operation}

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 from collections.abc import Iterator
 
 import jsonschema_rs
 import pydantic
+import pytest
 
 import palm
 from palm.core.text.names import SCHEMAS_REQUEST
 from palm.gateway.openapi import openapi
+from palm.runtime.user_code.declarations.json_schemas import description_of
 from palm.testing import simulate
 
 
@@ -51,3 +54,71 @@ def test_document_has_the_schemas_of_the_type_hints() -> None:
     assert document["paths"]["/stream/shop.words"]["post"]["requestBody"]["content"]["text/plain"] == {
         "schema": {"type": "string"}
     }
+
+
+class Base(palm.RegisteredServer):
+    def inherited(self, text: str) -> str:
+        """From the base class."""
+        return text
+
+
+class Documented(Base):
+    """Not a function's."""
+
+    @palm.middleware
+    def check(self, call: palm.ServerCall) -> None:
+        """Not a function's."""
+
+    @palm.rpc
+    async def find(self, slug: str) -> str:
+        """Find an <article>.
+
+        Raises:
+            NoSuchArticle: 404.
+        \f
+        For maintainers.
+        """
+        return slug
+
+    def inherited(self, text: str) -> str:
+        return text
+
+    def plain(self, payload):
+        return payload
+
+
+class Scattered(palm.ScatterGatherServer):
+    def scatter(self, text: str) -> list[str]:
+        """Not a function's."""
+        return text.split()
+
+    def gather(self, words: list[str]) -> str:
+        return " ".join(words)
+
+    def upper(self, word: str) -> str:
+        """Shout."""
+        return word.upper()
+
+
+class Reduced(palm.ReduceServer):
+    def add(self, left: int, right: int) -> int:
+        """Sum."""
+        return left + right
+
+
+DOCUMENTED = {"find": "Find an <article>.\n\nRaises:\n    NoSuchArticle: 404.", "inherited": "From the base class."}
+DOCUMENTED |= {"plain": None}
+
+
+@pytest.mark.parametrize(
+    ("server", "expected"), [(Documented, DOCUMENTED), (Scattered, {"upper": "Shout."}), (Reduced, {"add": "Sum."})]
+)
+def test_each_function_has_its_own_docstring(server: type, expected: dict[str, str | None]) -> None:
+    with simulate(server, name="shop", seed=1) as sim:
+        described = json.loads(sim.client().call("shop._stats", SCHEMAS_REQUEST))["schemas"]
+    paths = openapi([], {f"shop.{name}": one for name, one in described.items()})["paths"]
+    assert {name: paths[f"/call/shop.{name}"]["post"].get("description") for name in described} == expected
+
+
+def test_partial_has_the_docstring_of_its_function() -> None:
+    assert description_of(functools.partial(Reduced.add, None, 1)) == "Sum."

@@ -18,7 +18,7 @@ from palm.core.text.names import BUILT_IN, SCHEMAS_REQUEST
 from palm.ports.host import Host
 from palm.runtime.instance_setup import InstanceSettings
 from palm.runtime.logs.ring import MAX_LINES, LogRing
-from palm.runtime.user_code.declarations.json_schemas import describe_functions
+from palm.runtime.user_code.declarations.json_schemas import describe_functions, description_of
 from palm.runtime.user_code.declarations.signatures import Signature
 from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.results.routing import RefusedResult
@@ -36,6 +36,9 @@ class InspectedInstance(Protocol):
     settings: InstanceSettings
     invoker: Invoker
     signatures: dict[str, Signature]
+
+    @property
+    def functions(self) -> Mapping[str, Callable[..., Any]]: ...
 
     @property
     def node(self) -> ServerNode | ButterflyNode: ...
@@ -100,7 +103,10 @@ class BuiltIns:
     @cached_property
     def _schemas(self) -> bytes:
         instance = self._instance
-        return _json({"schemas": describe_functions(instance.name, instance.signatures, instance.settings.traits)})
+        schemas = describe_functions(instance.name, instance.signatures, instance.settings.traits)
+        for name, function in instance.functions.items():
+            schemas[name]["description"] = description_of(function)
+        return _json({"schemas": schemas})
 
     def _identity(self) -> dict[str, object]:
         instance = self._instance

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import types
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from importlib import import_module
 from typing import Any, get_args, get_origin, get_type_hints
 
@@ -38,6 +40,13 @@ def describe_functions(server: str, signatures: Mapping[str, Signature], traits:
         name: _describe(f"{server}.{name}", signature) | {"columns": _columns(name, signature, traits)}
         for name, signature in signatures.items()
     }
+
+
+def description_of(function: Callable[..., Any]) -> str:
+    """Return a function's docstring. As in FastAPI, anything after a form feed is private."""
+    method = inspect.unwrap(function, stop=inspect.ismethod)  # only the method can inherit a docstring
+    docstring = inspect.getdoc(method.func if isinstance(method, partial) else method) or ""
+    return docstring.partition("\f")[0].strip()
 
 
 def _columns(name: str, signature: Signature, traits: Traits) -> Json:
