@@ -22,6 +22,8 @@ class Minute(msgspec.Struct):
     """The number of seconds in this minute during which a gateway was running."""
     functions: dict[str, tuple[int, int]] = {}
     """Maps each `server.function` to two counts: the messages that finished, and the finished messages that failed."""
+    application_errors: int | msgspec.UnsetType = msgspec.UNSET
+    """The messages of all functions that finished with an application error. They do not count as failed."""
 
 
 class History:
@@ -41,6 +43,8 @@ class History:
         minute.seen_s += now_s - previous[0]
         for (server, name), counts in totals.items():
             before = previous[1].get((server, name), FunctionCounts(name))
+            if answers := counts.application_errors - before.application_errors:
+                minute.application_errors = (minute.application_errors or 0) + answers
             if ended := counts.ended - before.ended:
                 key = f"{server}.{name or '*'}"
                 ended_so_far, failed_so_far = minute.functions.get(key, (0, 0))

@@ -32,7 +32,8 @@ function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_n
 
 // GET /tasks gives objects, and the snapshot gives texts. The "attempt 1" at the end of an error counts the deliveries of
 // one try, and would contradict the task's own count.
-const errorText = error => (error.detail ?? error).replace(/, attempt \d+\)$/, ")");
+const errorText = error => error.details === undefined ? (error.detail ?? error).replace(/, attempt \d+\)$/, ")")
+  : `${error.server}.${error.function} answered ${error.status} ${error.kind}: ${error.text}`;
 
 const countsTries = error => /\(\d+ (of \d+ )?tries[);]/.test(errorText(error ?? ""));
 

@@ -23,6 +23,7 @@ function taskView(id, task) {
   const fields = {
     state: [h(`span.state.${STATE_CLASSES[state] ?? ""}`, state), task.detail && h("span.note", withCode(` · ${task.detail}`))],
     error: task.error && h("span.bad", errorText(task.error)),
+    details: task.error?.details != null && block(JSON.stringify(task.error.details)),
     cause: task.failed_parent && taskLink(task.failed_parent),
     worker: task.worker,
     progress: task.progress !== null && block(JSON.stringify(task.progress)),

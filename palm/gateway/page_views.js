@@ -34,6 +34,10 @@ function problemsView({problems, problem_count: total, instances}) {
     h("p", problem.cause), h("p", withCode(problem.advice)))), showAll("problems", problems, {count: 6, total})];
 }
 
+// Application errors are answers, so they are never red. They take up room only in a cluster that has some.
+const answersInLastHour = () => sum(Object.values(view.hour).map(minute => minute.application_errors ?? 0));
+const hasAnswers = functions => answersInLastHour() > 0 || functions.some(stats => stats.application_errors);
+
 function figuresView({instances, functions, missing, waiting}) {
   const servers = new Set(instances.map(instance => instance.server)).size, down = instances.filter(instance => instance.down).length;
   const errors = sum(functions.map(stats => stats.errors));
@@ -44,6 +48,7 @@ function figuresView({instances, functions, missing, waiting}) {
     figure("instances", share(instances.length - down, down), instances.some(instance => instance.broken)),
     figure("messages/s", rate(sum(functions.map(stats => stats.rate)))),
     figure("errors/s", rate(errors), errors),
+    hasAnswers(functions) && figure("application errors/s", rate(sum(functions.map(stats => stats.application_errors)))),
     figure("in flight", number(sum(instances.map(instance => instance.in_flight)))),
     figure("backlog", number(waiting)),
   ];
@@ -99,22 +104,26 @@ const addCounts = counts => [0, 1].map(column => sum(counts.map(pair => pair[col
 function hourView() {
   const points = lastHour(functions => addCounts(Object.values(functions))), known = points.filter(Boolean);
   const [messages, errors] = addCounts(Object.values(view.hour).flatMap(minute => Object.values(minute.functions)));
+  const answers = answersInLastHour() ? `, ${plural(answersInLastHour(), "application error")}` : "";
   const peak = rate(Math.max(0, ...known.map(point => point[0])));
-  return known.length && [heading("Last hour", `${plural(messages, "message")}, ${plural(errors, "error")}; peak ${peak} messages/s`),
+  return known.length && [heading("Last hour", `${plural(messages, "message")}, ${plural(errors, "error")}${answers}; peak ${peak} messages/s`),
     hourChart(points), h("p.note.axis", h("span", "an hour ago"), h("span", "now"))];
 }
 
 function functionsView({functions}) {
   const used = new Set(Object.values(view.hour).flatMap(minute => Object.keys(minute.functions)));
   const isActive = stats => stats.in_flight > 0 || stats.rate > 0 || used.has(functionName(stats));
+  const showsAnswers = hasAnswers(functions);
   const rows = functions.filter(isActive).map(stats => h("tr", {"data-key": functionName(stats)},
     h("td", `${stats.server}.`, h("wbr"), stats.function || "*"),
     h("td.wide", hourChart(lastHour(counts => counts[functionName(stats)] ?? [0, 0]))),
     h("td.number", rate(stats.rate)), h(stats.errors ? "td.number.bad" : "td.number", rate(stats.errors)),
+    showsAnswers && h("td.number.wide", rate(stats.application_errors)),
     h("td.number.wide", number(stats.in_flight)), h("td.number.wide", time(stats.queue_ms)), h("td.number.wide", time(stats.run_ms)),
     h("td.number", time(stats.p50_ms)), h("td.number", time(stats.p99_ms))));
   const unused = functions.filter(stats => !isActive(stats)).map(functionName);
-  const columns = {function: "", "last hour": "wide", "messages/s": "number", "errors/s": "number", "in flight": "number.wide",
+  const columns = {function: "", "last hour": "wide", "messages/s": "number", "errors/s": "number",
+    ...(showsAnswers && {"application errors/s": "number.wide"}), "in flight": "number.wide",
     "queue time": "number.wide", "function time": "number.wide", p50: "number", p99: "number"};
   return functions.length && [heading("Functions", "over the last 10 s"), rows.length && table(columns, rows),
     unused.length && h("p.note", `No messages: ${unused.join(", ")}`)];

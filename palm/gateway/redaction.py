@@ -43,9 +43,9 @@ def visible_to(request: web.Request, value: Any) -> Any:
 
 def redact(value: Any, field: str = "") -> Any:
     """Return a copy of a JSON value in whose error texts each quoted value, except a name, is replaced with "…". So
-    is each text in a task's progress.
+    is each text in a task's progress and in an application error's details.
     """
-    if field == "progress":
+    if field in ("progress", "details"):
         return _without_texts(value, MAX_PROGRESS_DEPTH)
     if isinstance(value, dict):
         return {name: redact(item, name) for name, item in value.items()}

@@ -7,8 +7,18 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
+from palm.core.application_errors import encode_details
 from palm.core.delivery.sequence_ranges import as_range
-from palm.errors import BadRequest, DeadlineExpired, HandlerFailed, Overloaded, PalmError, WaitTimeout
+from palm.errors import (
+    ApplicationError,
+    BadRequest,
+    DeadlineExpired,
+    HandlerFailed,
+    Overloaded,
+    PalmError,
+    WaitTimeout,
+    without_nested_frames,
+)
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import packed_field
 from palm.wire.failure import shorten
@@ -21,6 +31,9 @@ _TRAILER_ERROR_BYTES = 4_200
 """The size limit for an encoded error in gRPC trailers. gRPC clients reject trailers above 8 KiB, and those 8 KiB must
 hold both the base64-encoded error and the percent-encoded status text.
 """
+
+_TRAILER_DETAILS_BYTES = 3 * 1024
+"""The part of that limit that details may take. Larger ones are omitted, because shortened JSON is unreadable."""
 
 _UNESCAPED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
@@ -170,6 +183,8 @@ def encode_trailers(error: PalmError) -> tuple[str, bytes]:
     text, limit = encoded.text, _STATUS_TEXT_BYTES
     while len(quote(text, safe=_UNESCAPED)) > _STATUS_TEXT_BYTES:
         text, limit = shorten(encoded.text, limit), limit // 2
+    if len(encoded.details.encode()) > _TRAILER_DETAILS_BYTES:
+        encoded.details, encoded.details_omitted = "", True
     limit = _TRAILER_ERROR_BYTES // 2
     while encoded.ByteSize() > _TRAILER_ERROR_BYTES:
         encoded.text = shorten(encoded.text, limit)
@@ -204,12 +219,17 @@ def _error_message(error: PalmError) -> pb.Error:
         encoded.cause = error.cause or ""
         encoded.handler.kind = _valid_utf8(error.kind)
         encoded.handler.text = _valid_utf8(error.text)
-        encoded.handler.traceback = _valid_utf8(error.remote_traceback)
-        encoded.handler.place = _valid_utf8(error.place)
         encoded.handler.server = error.server
         encoded.handler.function = error.function
-        encoded.handler.instance = error.instance
         encoded.handler.attempt = error.attempt
+        if isinstance(error, ApplicationError):
+            encoded.text = encoded.handler.text
+            encoded.status = error.status
+            encoded.details = "" if error.details is None else encode_details(error.details)
+        else:
+            encoded.handler.traceback = _valid_utf8(without_nested_frames(error.remote_traceback))
+            encoded.handler.place = _valid_utf8(error.place)
+            encoded.handler.instance = error.instance
     return encoded
 
 

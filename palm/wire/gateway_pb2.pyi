@@ -112,20 +112,26 @@ class Results(_message.Message):
     def __init__(self, result: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Error(_message.Message):
-    __slots__ = ("name", "text", "definite", "handler", "cause", "retry_after_us")
+    __slots__ = ("name", "text", "definite", "handler", "cause", "retry_after_us", "status", "details", "details_omitted")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     DEFINITE_FIELD_NUMBER: _ClassVar[int]
     HANDLER_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    DETAILS_FIELD_NUMBER: _ClassVar[int]
+    DETAILS_OMITTED_FIELD_NUMBER: _ClassVar[int]
     name: str
     text: str
     definite: bool
     handler: HandlerFailure
     cause: str
     retry_after_us: int
-    def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., definite: bool = ..., handler: _Optional[_Union[HandlerFailure, _Mapping]] = ..., cause: _Optional[str] = ..., retry_after_us: _Optional[int] = ...) -> None: ...
+    status: int
+    details: str
+    details_omitted: bool
+    def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., definite: bool = ..., handler: _Optional[_Union[HandlerFailure, _Mapping]] = ..., cause: _Optional[str] = ..., retry_after_us: _Optional[int] = ..., status: _Optional[int] = ..., details: _Optional[str] = ..., details_omitted: bool = ...) -> None: ...
 
 class HandlerFailure(_message.Message):
     __slots__ = ("kind", "text", "traceback", "place", "server", "function", "instance", "attempt")

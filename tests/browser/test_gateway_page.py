@@ -101,6 +101,31 @@ def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:
 
 
 @pytest.mark.long
+def test_application_errors_are_counted_apart_and_are_no_problem(
+    opened: Open, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("PALM_DLQ", str(tmp_path))
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client:
+        made.serve("--journal", journal, script=f"{Path(__file__).parents[1]}/gateway/blog.py:Blog")
+        url = gateway(made, "--journal", journal).url
+        shown = opened(url)
+        expect(shown.locator("#servers")).to_contain_text("1 idle", timeout=20_000)
+        expect(shown.locator("#figures")).not_to_contain_text("application")
+        list(client.map([{}] * 30, "blog.get", errors="yield"))
+        expect(shown.locator("#hour")).to_contain_text("30 messages, 0 errors, 30 application errors", timeout=90_000)
+        for section in "#figures", "#functions":
+            expect(shown.locator(section)).to_contain_text("application errors/s")
+            expect(shown.locator(f"{section} .bad")).to_have_count(0)
+        expect(shown.locator("#problems")).to_contain_text("No problems")
+        expect(shown.locator("#errors")).to_be_hidden()
+        client.enqueue("blog.get", {"details": EVIL, "text": EVIL}, id="one")
+        shown.goto(f"{url}/#task/one")
+        expect(shown.locator("#task")).to_contain_text(f"blog.get answered 404 NoSuchPosting: {EVIL}", timeout=20_000)
+        expect(shown.locator("#task [data-key=details]")).to_contain_text(EVIL)
+
+
+@pytest.mark.long
 def test_last_hour_includes_the_previous_gateway(
     opened: Open, own: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
