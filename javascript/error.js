@@ -12,21 +12,56 @@ export class PalmError extends Error {
 
   static read(data) {
     const error = new PalmError("PalmError", "", false);
+    const answer = {};
     for (const [field, value] of read(data)) {
       if (field === 1) error.name = text(value);
       else if (field === 2) error.message = text(value);
       else if (field === 3) error.definite = value !== 0;
       else if (field === 5) error.cause = text(value);
       else if (field === 6) error.retryAfterMs = value / 1000;
+      else if (field === 7) answer.status = value;
+      else if (field === 8) answer.details = JSON.parse(text(value));
       else if (field === 4) {
         error.handler = {};
         for (const [key, detail] of read(value)) {
-          error.handler[HANDLER_FIELDS[key]] = typeof detail === "number" ? detail : text(detail);
+          if (key in HANDLER_FIELDS) error.handler[HANDLER_FIELDS[key]] = typeof detail === "number" ? detail : text(detail);
         }
       }
     }
-    return error;
+    return answer.status ? asApplicationError(error, answer) : error;
   }
+}
+
+/** A function's answer, such as "not found". See palm.d.ts. */
+export class ApplicationError extends PalmError {
+  static status = 400;
+
+  constructor(message = "", options = {}) {
+    if (typeof message !== "string" || typeof options !== "object") {
+      throw new TypeError('an ApplicationError takes a text and options, as in new ApplicationError("sold out", { status: 409 })');
+    }
+    super(new.target.name || "ApplicationError", message, true);
+    this.status = options.status ?? new.target.status;
+    this.details = options.details ?? null;
+    if ("cause" in options) {
+      this.cause = options.cause;
+    }
+  }
+}
+
+/** The application errors that other functions have answered with. */
+const received = new WeakSet();
+
+/** Returns whether this is an ApplicationError that the program has created itself. */
+export function isOwnAnswer(error) {
+  return error instanceof ApplicationError && !received.has(error);
+}
+
+/** Returns a HandlerFailed, with the same name and properties, as an instance of ApplicationError. */
+function asApplicationError(failed, { status, details }) {
+  const error = Object.assign(new ApplicationError(failed.message, { status, details }), failed);
+  received.add(error);
+  return error;
 }
 
 /** Encodes the fields of Error (protos/gateway.proto) that the instance needs if a function throws a PalmError. */
@@ -42,5 +77,6 @@ export function errorOfProblem(problem) {
   if (problem.error === "HandlerFailed") {
     error.handler = Object.fromEntries(Object.values(HANDLER_FIELDS).filter((key) => problem[key]).map((key) => [key, problem[key]]));
   }
-  return error;
+  // The status does not tell, because a HandlerFailed whose cause is Forbidden has 403.
+  return "details" in problem ? asApplicationError(error, problem) : error;
 }

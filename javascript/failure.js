@@ -1,13 +1,17 @@
 /** Describes a function's exception to the instance. See Failure in protos/worker.proto. */
 
 import { format } from "node:util";
-import { encodeError, PalmError } from "./error.js";
+import { ApplicationError, encodeError, isOwnAnswer, PalmError } from "./error.js";
+import { encodeJson } from "./payloads.js";
 import { Writer } from "./wire.js";
 
 /** The first revision of the protocol with maxBackoffMs, rate and the delay of a Retry. */
 export const WITH_RETRY_OPTIONS = 2;
 /** Python's limit, about 30 years. */
 const MAX_DELAY_MS = 1e12;
+const MAX_DETAILS_BYTES = 16 << 10;
+/** The standard 4xx statuses, except 407, 408 and 421, which HTTP clients handle by themselves. */
+const STATUSES = [400, 401, 402, 403, 404, 405, 406, 409, 410, 411, 412, 413, 414, 415, 416, 417, 418, 422, 423, 424, 425, 426, 428, 429, 431, 451];
 
 /** The caller sent a payload that the function cannot take. */
 export class BadPayload extends Error {
@@ -31,14 +35,27 @@ export class Retry extends Error {
   }
 }
 
-export function encodeFailure(thrown, { retries, retryOn = () => true }, { revision }) {
-  const error = thrown instanceof Error ? thrown : { name: "Error", message: textOf(() => thrown) };
+export function encodeFailure(thrown, { retries, retryOn = (error) => !isOwnAnswer(error) }, { revision }) {
   const failure = new Writer();
+  const answer = Array.from(chainOfCauses(thrown)).find((link) => !(link instanceof AggregateError));
+  if (isOwnAnswer(answer)) {
+    try {
+      failure.raw(encodeAnswer(answer));
+      thrown = answer;
+    } catch (invalid) {
+      thrown = new TypeError(`invalid ${textOf(() => answer.name)}: ${textOf(() => invalid.message)}`, { cause: answer });
+      thrown.stack = String(thrown); // the cause's frames show where to fix it
+    }
+  }
+  const error = thrown instanceof Error ? thrown : { name: "Error", message: textOf(() => thrown) };
   const { nested, isWrapped } = findPalmError(error);
   if (nested) {
     failure.bytes(5, encodeError(nested)).flag(6, isWrapped);
   }
   let text = textOf(() => error.message);
+  if (error === nested && error instanceof ApplicationError) { // its message does not say which call has failed
+    text = textOf(() => `${error.handler.server}.${error.handler.function} raised ${error.handler.kind}: ${text}`);
+  }
   if (!(error instanceof Retry)) {
     try {
       failure.flag(4, retries && !(error instanceof BadPayload) && retryOn(thrown));
@@ -56,6 +73,27 @@ export function encodeFailure(thrown, { retries, retryOn = () => true }, { revis
   }
   const stacks = Array.from(chainOfCauses(error), (link) => textOf(() => link.stack ?? ""));
   return failure.text(1, textOf(() => error.name)).text(2, text).text(3, stacks.join("\nCaused by: ")).data();
+}
+
+/** Encodes the fields of an application error. Its constructor cannot check them, because a subclass may set them later. */
+function encodeAnswer(error) {
+  if (!STATUSES.includes(error.status)) {
+    throw new TypeError(format("status is %o; it must be a standard 4xx status other than 407, 408 and 421", error.status));
+  }
+  let details;
+  try {
+    details = encodeJson(error.details ?? null);
+  } catch (notJson) {
+    throw new TypeError(`the details are not JSON: ${notJson.message}`);
+  }
+  if (details.length > MAX_DETAILS_BYTES) {
+    throw new TypeError(`the details have ${details.length} bytes of JSON, but the limit is ${MAX_DETAILS_BYTES}`);
+  }
+  const fields = new Writer().number(8, error.status).bytes(9, details);
+  for (let base = Object.getPrototypeOf(error.constructor); base.prototype instanceof ApplicationError; base = Object.getPrototypeOf(base)) {
+    fields.text(10, base.name);
+  }
+  return fields.data();
 }
 
 /** Formats a part of a thrown value. This must not throw, because ending the process would run the function again. */
@@ -79,7 +117,7 @@ function* chainOfCauses(error) {
 function findPalmError(error) {
   let isWrapped = false;
   for (const link of chainOfCauses(error)) {
-    if (link instanceof PalmError) {
+    if (link instanceof PalmError && !isOwnAnswer(link)) {
       return { nested: link, isWrapped };
     }
     isWrapped ||= !(link instanceof AggregateError);

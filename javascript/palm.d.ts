@@ -206,3 +206,20 @@ export class PalmError extends Error {
     attempt?: number;
   };
 }
+
+/**
+ * A function's answer, such as "not found" or "sold out". It is not logged as an error, and the gateway responds with its
+ * status. A caller gets this class, never a subclass: `name` is "HandlerFailed", and `handler.kind` names the thrown class.
+ * Throwing a received one is an ordinary failure, so create a new one to pass an answer on.
+ */
+export class ApplicationError extends PalmError {
+  /** The default status, which is 400 unless a subclass sets it. */
+  static status: number;
+  constructor(message?: string, options?: { status?: number; details?: unknown; cause?: unknown });
+  /** The name of the class, which becomes the caller's `handler.kind`. */
+  name: string;
+  /** A standard 4xx status of HTTP other than 407, 408 and 421. */
+  readonly status: number;
+  /** A JSON value of up to 16 KiB, or null. */
+  readonly details: unknown;
+}

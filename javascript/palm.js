@@ -1,7 +1,7 @@
 /** A client that calls a PALM cluster's functions through its gateways (`palm gateway`). See javascript/README.md. */
 
 import { Call } from "./call.js";
-import { PalmError } from "./error.js";
+import { ApplicationError, PalmError } from "./error.js";
 import { Gateways } from "./gateways.js";
 import { GatewayHttp } from "./http.js";
 import { PalmJob } from "./job.js";
@@ -9,7 +9,7 @@ import { checkAffinity, encode, encodeHeaders, resultDecoderFor } from "./payloa
 import { enqueue, PalmTask } from "./task.js";
 import { Writer } from "./wire.js";
 
-export { PalmError, PalmJob, PalmTask };
+export { ApplicationError, PalmError, PalmJob, PalmTask };
 
 const MAX_PAYLOAD_BYTES = 32 << 20;
 

@@ -1,5 +1,7 @@
 import type { Payload, Value } from "./palm.js";
 
+export { ApplicationError } from "./palm.js";
+
 /** Metadata of the message that a function is handling, and access to the cluster. */
 export interface Message {
   /** The id of the client that sent the message. `job` is the number of that client's job. */
@@ -165,7 +167,7 @@ export interface FunctionOptions {
   maxBackoffMs?: number;
   /** The limit on calls across all instances, such as "50/s", "600/min" or "1000/h". */
   rate?: string;
-  /** Returns whether to retry after this error. By default, all errors are retried. `Retry` always is. */
+  /** Returns whether to retry after this error. By default, all but the function's own `ApplicationError` are retried. `Retry` always is. */
   retryOn?: (error: unknown) => boolean;
   /** The time limit for one call. A process that exceeds it is killed, but see `concurrentCalls`. */
   timeoutMs?: number;

@@ -4,6 +4,7 @@ import { decoderFor } from "./payloads.js";
 import { Writer } from "./wire.js";
 import { SOCKET_VARIABLE, WorkerProcess } from "./worker.js";
 
+export { ApplicationError } from "./error.js";
 export { Retry } from "./failure.js";
 export { Output, PartFailed } from "./functions.js";
 

@@ -342,13 +342,25 @@ def _decode_outcome(kind: int, payload: bytes) -> Outcome:
     delay_s = None
     if failure.HasField("retry_delay_us"):
         delay_s = min(failure.retry_delay_us / 1e6, errors.MAX_RETRY_DELAY_S)
-    return Threw(failure.kind, failure.text, failure.traceback, failure.may_retry, nested, delay_s)
+    return Threw(
+        failure.kind,
+        failure.text,
+        failure.traceback,
+        failure.may_retry,
+        nested,
+        delay_s,
+        failure.status,
+        failure.details,
+        tuple(failure.base),
+    )
 
 
 def _decode_nested_error(failure: pb.Failure) -> NestedError | None:
     if failure.error:
         error = gateway_pb2.Error.FromString(failure.error)
         return NestedError(error.name, error.definite, error.cause, error.retry_after_us / 1e6, failure.wraps_error)
+    if failure.status:  # the user's class may have the name of a PALM error
+        return None
     # The libraries of release 0.4.0 and earlier report only the exception's type.
     name = failure.kind.removeprefix("io.palm.PalmException$")
     if name != failure.kind:

@@ -224,6 +224,10 @@ class Threw(NamedTuple):
     may_retry: bool
     nested: NestedError | None = None
     retry_delay_s: float | None = None
+    status: int = 0
+    """The status of an application error, or 0 for any other exception. Like `details`, it has not been checked."""
+    details: str = ""
+    bases: tuple[str, ...] = ()
 
 
 class Expired(NamedTuple):

@@ -1,7 +1,7 @@
 /** Valid and invalid uses of the library's types. This file is type-checked but never run. */
 
-import { PalmClient } from "../../javascript/palm.js";
-import { Output, PartFailed, Retry, serve } from "../../javascript/server.js";
+import { ApplicationError, PalmClient } from "../../javascript/palm.js";
+import { ApplicationError as Answer, Output, PartFailed, Retry, serve } from "../../javascript/server.js";
 
 serve("words", {
   count: (line) => String(line.length),
@@ -88,3 +88,12 @@ const receipt: string = await task.result({ returns: "text", timeoutMs: 0 });
 const retryAfterMs: number | undefined = (await task.info()).error?.retryAfterMs;
 // @ts-expect-error: the option is `delayMs`
 await new PalmClient().enqueue("mail.send", receipt, { delay: retryAfterMs });
+
+class NoSuchArticle extends Answer {
+  static status = 404;
+}
+serve("blog", { get: () => Promise.reject(new NoSuchArticle("no such article", { details: { slug: "none" } })) });
+const failed = (await task.info()).error;
+const answer: [number, unknown, string?] | false = failed instanceof ApplicationError && [failed.status, failed.details, failed.handler?.kind];
+// @ts-expect-error: the status is an option
+new ApplicationError("sold out", 409);

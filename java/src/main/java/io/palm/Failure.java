@@ -1,13 +1,16 @@
 package io.palm;
 
+import io.palm.PalmException.ApplicationError;
 import io.palm.Signature.BadPayload;
 import io.palm.Wire.Writer;
 import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.lang.reflect.UndeclaredThrowableException;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.IdentityHashMap;
+import java.util.List;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletionException;
@@ -23,7 +26,9 @@ final class Failure {
 
     private Failure() {}
 
-    static byte[] encode(Throwable error, PalmFunction options) {
+    static byte[] encode(Throwable thrown, PalmFunction options) {
+        Throwable carried = chainOfCauses(thrown).stream().filter(link -> !isCarrier(link)).findFirst().orElse(thrown);
+        Throwable error = carried instanceof ApplicationError ? carried : thrown;
         StringWriter trace = new StringWriter();
         String text = "<" + error.getClass().getSimpleName() + " whose getMessage() failed>";
         try {
@@ -33,17 +38,22 @@ final class Failure {
             trace.append(error.getClass().getName());
             Arrays.stream(error.getStackTrace()).forEach(frame -> trace.append("\n\tat " + frame));
         }
-        boolean mayRetry = !(error instanceof BadPayload) && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
+        boolean mayRetry = isRetried(isOwnAnswer(error) ? error : thrown, options);
         Writer failure = new Writer();
+        String kind = error instanceof BadPayload ? BAD_PAYLOAD : error.getClass().getName();
+        if (error instanceof ApplicationError answer && answer.isReceived) {
+            kind = "HandlerFailed";
+            text = answer.server() + "." + answer.function() + " raised " + answer.kind() + ": " + text;
+        } else if (error instanceof ApplicationError answer) {
+            kind = answer.handler.kind;
+            writeAnswer(failure, answer);
+        }
 
-        // Futures and proxies only carry an exception. Any other wrapper is the function's own error.
         boolean isWrapped = false;
-        boolean hasError = false;
-        Set<Throwable> seen = Collections.newSetFromMap(new IdentityHashMap<>());
-        for (Throwable link = error; link != null && !hasError && seen.add(link); link = link.getCause()) {
-            if (link instanceof PalmException palm) {
+        for (Throwable link : chainOfCauses(error)) {
+            if (link instanceof PalmException palm && !isOwnAnswer(link)) {
                 failure.message(5, palm.encode()).flag(6, isWrapped);
-                hasError = true;
+                break;
             } else if (link instanceof Retry retry && !isWrapped) {
                 mayRetry = retry.delay().isEmpty() || Worker.current().settings().revision() >= Settings.WITH_RETRY_OPTIONS;
                 if (options.retries() == 0) {
@@ -53,14 +63,45 @@ final class Failure {
                 }
                 retry.delay().ifPresent(delay -> failure.entry(7, TimeUnit.MICROSECONDS.convert(delay)));
             }
-            isWrapped |= !(link instanceof CompletionException || link instanceof ExecutionException || link instanceof UndeclaredThrowableException);
+            isWrapped |= !isCarrier(link);
         }
         failure
-            .text(1, error instanceof BadPayload ? BAD_PAYLOAD : error.getClass().getName())
+            .text(1, kind)
             .text(2, text)
             .text(3, trace.toString())
             .flag(4, mayRetry && options.retries() > 0);
         return Arrays.copyOf(failure.data(), failure.size());
+    }
+
+    private static boolean isRetried(Throwable error, PalmFunction options) {
+        Class<?> broadest = isOwnAnswer(error) ? ApplicationError.class : Throwable.class;
+        return !(error instanceof BadPayload) && Arrays.stream(options.retryOn()).filter(broadest::isAssignableFrom).anyMatch(kind -> kind.isInstance(error));
+    }
+
+    private static boolean isOwnAnswer(Throwable error) {
+        return error instanceof ApplicationError answer && !answer.isReceived;
+    }
+
+    private static void writeAnswer(Writer failure, ApplicationError answer) {
+        failure.number(8, answer.status()).bytes(9, answer.handler.details);
+        for (Class<?> base = answer.getClass().getSuperclass(); !base.isAssignableFrom(ApplicationError.class); base = base.getSuperclass()) {
+            failure.text(10, base.getSimpleName());
+        }
+    }
+
+    /** Futures and proxies only carry an exception. Any other wrapper is the function's own error. */
+    private static boolean isCarrier(Throwable error) {
+        return error instanceof CompletionException || error instanceof ExecutionException || error instanceof UndeclaredThrowableException;
+    }
+
+    /** Returns an exception and each of its causes once. */
+    private static List<Throwable> chainOfCauses(Throwable error) {
+        List<Throwable> chain = new ArrayList<>();
+        Set<Throwable> seen = Collections.newSetFromMap(new IdentityHashMap<>());
+        for (Throwable link = error; link != null && seen.add(link); link = link.getCause()) {
+            chain.add(link);
+        }
+        return chain;
     }
 
     private static byte[] stopped() {

@@ -100,6 +100,12 @@ final class GatewayHttp {
         if (problem.has("retry_after")) {
             error.entry(6, Math.round(problem.get("retry_after").asDouble() * 1e6));
         }
+        if (problem.has("details")) { // the status does not tell, because a HandlerFailed whose cause is Forbidden has 403
+            error.number(7, problem.path("status").asInt());
+        }
+        if (problem.hasNonNull("details")) {
+            error.text(8, problem.get("details").toString());
+        }
         return PalmException.read(new Reader(error.data(), 0, error.size()));
     }
 

@@ -4,7 +4,9 @@ import io.palm.Wire.Reader;
 import io.palm.Wire.Writer;
 import java.time.Duration;
 import java.time.temporal.ChronoUnit;
+import java.util.Objects;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
 /**
@@ -55,7 +57,7 @@ public class PalmException extends RuntimeException {
         String name = "";
         String text = "";
         boolean definite = false;
-        Reader handler = null;
+        HandlerFailure handler = new HandlerFailure();
         String cause = "";
         Duration retryAfter = null;
         while (error.next()) {
@@ -63,9 +65,11 @@ public class PalmException extends RuntimeException {
                 case 1 -> name = error.text();
                 case 2 -> text = error.text();
                 case 3 -> definite = error.number() != 0;
-                case 4 -> handler = error.nested();
+                case 4 -> handler.read(error.nested());
                 case 5 -> cause = error.text();
                 case 6 -> retryAfter = Duration.of(error.number(), ChronoUnit.MICROS);
+                case 7 -> handler.status = (int) error.number();
+                case 8 -> handler.details = error.bytes();
                 default -> { } // added by a later release
             }
         }
@@ -76,7 +80,7 @@ public class PalmException extends RuntimeException {
         return created;
     }
 
-    private static PalmException create(String name, String text, boolean definite, Reader handler) {
+    private static PalmException create(String name, String text, boolean definite, HandlerFailure handler) {
         return switch (name) {
             case "BadRequest" -> new BadRequest(text, definite);
             case "BadName" -> new BadName(text, definite);
@@ -103,7 +107,7 @@ public class PalmException extends RuntimeException {
             case "JournalError" -> new JournalError(text, definite);
             case "DependencyFailed" -> new DependencyFailed(text, definite);
             case "LateEvent" -> new LateEvent(text, definite);
-            case "HandlerFailed" -> new HandlerFailed(text, definite, handler);
+            case "HandlerFailed" -> handler.status == 0 ? new HandlerFailed(text, definite, handler) : new ApplicationError(text, definite, handler);
             default -> new PalmException(name + ": " + text, definite);
         };
     }
@@ -285,66 +289,121 @@ public class PalmException extends RuntimeException {
 
     /** The function raised an exception. */
     public static class HandlerFailed extends MessageFailed {
-        private String kind = "";
-        private String remoteText = "";
-        private String remoteTraceback = "";
-        private String place = "";
-        private String server = "";
-        private String function = "";
-        private String instance = "";
-        private int attempt;
+        final HandlerFailure handler;
 
-        HandlerFailed(String text, boolean definite, Reader handler) {
+        HandlerFailed(String text, boolean definite, HandlerFailure handler) {
             super(text, definite);
-            while (handler != null && handler.next()) {
-                switch (handler.field) {
-                    case 1 -> kind = handler.text();
-                    case 2 -> remoteText = handler.text();
-                    case 3 -> remoteTraceback = handler.text();
-                    case 4 -> place = handler.text();
-                    case 5 -> server = handler.text();
-                    case 6 -> function = handler.text();
-                    case 7 -> instance = handler.text();
-                    case 8 -> attempt = (int) handler.number();
-                    default -> { } // added by a later release
-                }
-            }
+            this.handler = handler;
         }
 
         /** Returns the name of the exception's type. */
         public String kind() {
-            return kind;
+            return handler.kind;
         }
 
         /** Returns the exception's message. */
         public String remoteText() {
-            return remoteText;
+            return handler.text;
         }
 
         public String remoteTraceback() {
-            return remoteTraceback;
+            return handler.traceback;
         }
 
         /** Returns the file and line at which the exception was raised. */
         public String place() {
-            return place;
+            return handler.place;
         }
 
         public String server() {
-            return server;
+            return handler.server;
         }
 
         public String function() {
-            return function;
+            return handler.function;
         }
 
         public String instance() {
-            return instance;
+            return handler.instance;
         }
 
         /** Returns the number of the attempt that failed. */
         public int attempt() {
-            return attempt;
+            return handler.attempt;
+        }
+    }
+
+    /**
+     * A function's answer, such as "not found" or "sold out". It is not logged as an error, and the gateway responds with
+     * its status. A caller gets this class, never a subclass, and {@link #kind} is the simple name of the thrown class.
+     * Throwing a received one is an ordinary failure, so create a new one to pass an answer on.
+     */
+    public static class ApplicationError extends HandlerFailed {
+        private static final int MAX_DETAILS_BYTES = 16 << 10;
+        /** The standard 4xx statuses, except 407, 408 and 421, which HTTP clients handle by themselves. */
+        private static final Set<Integer> STATUSES = Set.of(
+            400, 401, 402, 403, 404, 405, 406, 409, 410, 411, 412, 413, 414, 415, 416, 417, 418, 422, 423, 424, 425, 426, 428, 429, 431, 451);
+
+        final boolean isReceived;
+
+        /** Creates an answer with the status 400. */
+        public ApplicationError(String text) {
+            this(text, 400);
+        }
+
+        public ApplicationError(String text, int status) {
+            this(text, status, null);
+        }
+
+        /**
+         * Throws IllegalArgumentException unless the status is a standard 4xx other than 407, 408 and 421, and the details
+         * are null or have a JSON form of up to 16 KiB.
+         */
+        public ApplicationError(String text, int status, Object details) {
+            super(text, true, new HandlerFailure());
+            if (!STATUSES.contains(status)) {
+                throw new IllegalArgumentException("status is " + status + "; it must be a standard 4xx status other than 407, 408 and 421");
+            }
+            isReceived = false;
+            handler.kind = (getClass().isAnonymousClass() ? getClass().getSuperclass() : getClass()).getSimpleName();
+            handler.text = Objects.requireNonNullElse(text, "");
+            handler.status = status;
+            if (details != null) {
+                handler.details = encodeDetails(details);
+            }
+        }
+
+        ApplicationError(String text, boolean definite, HandlerFailure handler) {
+            super(text, definite, handler);
+            isReceived = true;
+        }
+
+        /** Returns the HTTP status. */
+        public final int status() {
+            return handler.status;
+        }
+
+        /** Returns the details as maps, lists, strings, numbers and booleans, or null if there are none. */
+        public final Object details() {
+            return details(Object.class);
+        }
+
+        /** Returns the details, or null if there are none. Throws IllegalArgumentException if they have another type. */
+        public final <T> T details(Class<T> type) {
+            return ProgressSender.read(handler.details, type);
+        }
+
+        private static byte[] encodeDetails(Object details) {
+            byte[] json;
+            try {
+                json = PayloadType.encode(Json.write(details));
+            } catch (IllegalArgumentException notJson) {
+                throw new IllegalArgumentException("the details are not JSON: " + notJson.getMessage(), notJson);
+            }
+            if (json.length > MAX_DETAILS_BYTES) {
+                throw new IllegalArgumentException("the details have " + json.length + " bytes of JSON, but the limit is " + MAX_DETAILS_BYTES);
+            }
+            return json;
         }
     }
 }

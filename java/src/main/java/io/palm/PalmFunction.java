@@ -32,7 +32,10 @@ public @interface PalmFunction {
     /** The longest delay between retries in seconds. With 0, it is 60 or {@link #backoff}, whichever is larger. */
     double maxBackoff() default 0;
 
-    /** The exception types that are retried. {@link Retry} always is. */
+    /**
+     * The exception types that are retried. {@link Retry} always is. The function's own
+     * {@link PalmException.ApplicationError} is retried only if this lists that class or a matching subclass.
+     */
     Class<? extends Throwable>[] retryOn() default {Exception.class};
 
     /** The time limit for one call in seconds, or 0 for none. A process that exceeds it is killed, but see {@link #threads}. */

@@ -19,7 +19,7 @@ final class ProgressSender {
         this.connection = connection;
     }
 
-    /** Decodes a progress value. Unlike in a payload, a string is quoted. Returns null if there is none. */
+    /** Decodes a progress value, or an error's details. Unlike in a payload, a string is quoted. Returns null if there is none. */
     static <T> T read(byte[] json, Class<T> type) {
         try {
             return json.length == 0 ? null : Json.mapper().readValue(json, type);
