@@ -16,7 +16,9 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
+from msgspec import structs
 
+from palm.core.control import MOVE_MARK
 from palm.core.message import Batch
 from palm.errors import BadRequest
 from palm.wire.palm_pb2 import Metadata as MetadataMessage
@@ -245,6 +247,29 @@ def start_by_in(raw: bytes) -> float | None:
         return MetadataMessage.FromString(raw).start_by or None
     except DecodeError:
         return None
+
+
+def without_moves(batch: Batch) -> Batch:
+    """Return the batch as its function sees it, without the attempts that only moved a call between queues."""
+    if batch.attempts is None or batch.metadata is None:
+        return batch
+    attempts, metadata = [], {}
+    for sequence, attempt in zip(map(int, batch.sequences), batch.attempts, strict=True):
+        raw = batch.metadata.get(sequence, b"")
+        moves = _count_moves(raw)
+        attempts.append(max(1, attempt - moves))
+        if rest := raw.removesuffix(MOVE_MARK * moves):
+            metadata[sequence] = rest
+    if attempts == batch.attempts:
+        return batch
+    return structs.replace(batch, attempts=attempts if max(attempts) > 1 else None, metadata=metadata or None)
+
+
+def _count_moves(raw: bytes) -> int:
+    try:
+        return len(MetadataMessage.FromString(raw).moves)
+    except DecodeError:
+        return 0
 
 
 def trace_in(headers: Mapping[str, str]) -> bytes:
