@@ -49,6 +49,12 @@ def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...]) 
     return isinstance(checked(error), retry_on)
 
 
+def label_of(error: BaseException) -> str:
+    """Return what tests compare of an exception: its class's name, and the status of an application error."""
+    name = error.kind if isinstance(error, HandlerFailed) else type(error).__name__
+    return f"{name} (status {error.status})" if isinstance(error, ApplicationError) else name
+
+
 def check_status(status: object) -> None:
     """Raise ValueError unless an application error may have this status."""
     if not isinstance(status, int) or status not in STATUSES:

@@ -14,7 +14,9 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from palm.core.application_errors import label_of
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
+from palm.errors import ApplicationError
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Rule
 from palm.sim.user_code.filesystem.file_backups import files_restored
@@ -64,8 +66,8 @@ class PalmMachine(RuleBasedStateMachine):
 
     To give the server a database, fake services or other servers, override `palm_setup`.
 
-    A message whose function raises is not a failure. If no message of any example succeeds, the test gives a
-    `WeakTestWarning` with the exception.
+    A message whose function raises is not a failure, but an `ApplicationError` is compared with `expected`. If no
+    message of any example succeeds, the test gives a `WeakTestWarning` with the exception.
 
     Attributes:
         server: The server class.
@@ -146,14 +148,15 @@ class PalmMachine(RuleBasedStateMachine):
         """
         return None
 
-    def expected(self, payload: Any) -> bytes | None:
+    def expected(self, payload: Any) -> bytes | ApplicationError | None:
         """Return the result that the server should produce for a payload. Override this method to have results checked.
 
         Args:
             payload: A payload that was sent.
 
         Returns:
-            The expected result as bytes, or None if it cannot be predicted.
+            The expected result as bytes, or None if it cannot be predicted. Return or raise an `ApplicationError` to
+            expect an answer with its class and status.
         """
         return None
 
@@ -167,11 +170,24 @@ class PalmMachine(RuleBasedStateMachine):
             results: The results of each job, in the order in which they arrived.
         """
         for job, received in zip(sent, results, strict=True):
-            expected = [self.expected(payload) for payload in job.payloads]
+            expected = [self.__predict(payload) for payload in job.payloads]
+            for index, answer in job.answers.items():
+                if (prediction := expected[index]) is not None:
+                    wanted = label_of(prediction) if isinstance(prediction, ApplicationError) else repr(prediction)
+                    assert label_of(answer) == wanted, f"{job.payloads[index]!r} gave {label_of(answer)}, not {wanted}"
+                    self.__outcomes[""] += 1
             predicted = [payload for payload in expected if payload is not None]
             if len(predicted) == len(job.payloads):
-                surplus = Counter(received) - Counter(predicted)
+                surplus = Counter(received) - Counter(
+                    item for item in predicted if not isinstance(item, ApplicationError)
+                )
                 assert not surplus, f"{list(job.payloads)} gave {received}, not {predicted}"
+
+    def __predict(self, payload: Any) -> bytes | ApplicationError | None:
+        try:
+            return self.expected(payload)
+        except ApplicationError as answer:
+            return answer
 
     def __init__(self) -> None:
         super().__init__()

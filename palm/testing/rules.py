@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Iterator, Sequence, TypeGuard
 
 from palm.client.client import Client
+from palm.errors import ApplicationError, HandlerFailed
 from palm.messaging.jobs.job import Job
 from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
@@ -18,12 +19,25 @@ class Sent:
     payloads: tuple[Any, ...]
     job: Job
     results: Iterator[bytes]
+    answers: dict[int, ApplicationError] = field(default_factory=dict, compare=False)
+    """The application errors that `results` has skipped so far, by the index of their payload."""
 
 
 def send(client: Client, route: str, payloads: Sequence[Any]) -> Sent:
     """Start a job without waiting for it. Failed messages raise no exception, and only appear in the job's counts."""
-    job = client.job(payloads, [route], errors="skip")
-    return Sent(tuple(payloads), job, iter(client.submit(job)))
+    job = client.job(payloads, [route], errors="yield")
+    answers: dict[int, ApplicationError] = {}
+
+    def is_result(outcome: object) -> TypeGuard[bytes]:
+        if (
+            isinstance(outcome, HandlerFailed)
+            and isinstance(outcome, ApplicationError)
+            and outcome.sequence is not None
+        ):
+            answers[outcome.sequence] = outcome
+        return not isinstance(outcome, Exception)
+
+    return Sent(tuple(payloads), job, filter(is_result, client.submit(job)), answers)
 
 
 def crash(sim: Simulation, who: str) -> None:

@@ -14,6 +14,7 @@ from traceback import walk_tb
 from types import coroutine
 from typing import Any, cast
 
+from palm.core.application_errors import checked, is_answer, label_of
 from palm.runtime.user_code.declarations.functions import Function
 from palm.sim.cluster import Cluster
 from palm.sim.draws import DrawKey
@@ -95,7 +96,9 @@ class FunctionTracer:
         _report_blocking(RETURN, f"returns {shown}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
-        text = type(error).__name__
+        error = checked(error)
+        execution.answer = label_of(error) if is_answer(error) else ""
+        text = execution.answer or type(error).__name__
         with suppress(Exception):  # an error from the user's __str__ must not replace this one
             text = f"{text}: {error}".removesuffix(": ").partition("\n")[0][:200]
         execution.line = _raised_at(error) or execution.line

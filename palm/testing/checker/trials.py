@@ -17,6 +17,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from palm import errors
+from palm.core.application_errors import label_of
 from palm.ports.journal import Journal
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services.cpu_time import cpu_time_s
@@ -426,6 +427,8 @@ class _Caller:
         except errors.WaitTimeout:
             raise Hang(f"`{call}` got no answer in {LONGEST_WAIT_S} simulated seconds") from None
         except errors.HandlerFailed as error:
+            if isinstance(error, errors.ApplicationError):
+                return Answer(call, f"{error.text} ({error.place})", label_of(error), is_deliberate=True)
             raised = [
                 execution for execution in self._sim.timeline.executions if execution.error_types[:1] == (error.kind,)
             ]

@@ -9,6 +9,7 @@ never reaches its assertions, so it counts as neither a pass nor a bug. A failed
 from __future__ import annotations
 
 from palm import errors
+from palm.core.application_errors import label_of
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
@@ -63,6 +64,8 @@ def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults:
     # If a function only propagated the failure of a function that it called, check the original exception too.
     kind_matters = failure.kind != errors.HandlerFailed.__name__
     candidates = [execution for execution in raised if failure.kind == execution.error_types[0] or not kind_matters]
+    if isinstance(failure, errors.ApplicationError):
+        candidates = [execution for execution in raised if execution.answer == label_of(failure)]
     candidates += (
         raised if any(errors.HandlerFailed.__name__ in execution.error_types for execution in candidates) else []
     )

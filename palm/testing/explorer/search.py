@@ -20,6 +20,7 @@ from itertools import count, zip_longest
 from math import inf
 from typing import NamedTuple
 
+from palm.core.application_errors import label_of
 from palm.sim.timeline.explain import cite
 from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Step
 from palm.sim.user_code.effects import Phase
@@ -204,8 +205,8 @@ class Search:
         coverage.divergence = coverage.divergence or divergence
         if faults == 1 and not run.injected and not divergence:
             coverage.points -= 1  # the injector spared a store's last replica
-        if run.is_error_expected:
-            coverage.expected_errors[getattr(run.error, "kind", None) or type(run.error).__name__] += 1
+        if run.error is not None and run.is_error_expected:
+            coverage.expected_errors[label_of(run.error)] += 1
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if faults == 0:
             self._add_singles(run)
