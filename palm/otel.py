@@ -14,7 +14,8 @@ from contextvars import Context
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any
 
-from palm.errors import BadRequest, HandlerFailed
+from palm.core.application_errors import checked, is_answer
+from palm.errors import ApplicationError, BadRequest, HandlerFailed
 from palm.messaging.middleware import ClientCall
 from palm.runtime.logs.ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
@@ -164,7 +165,8 @@ class _Tracing:
     def around_function(self, call: ServerCall) -> Iterator[None]:
         message = call.message
         parent, attributes = propagate.extract(message.headers), _rpc_attributes(call.server, call.function)
-        with self.span(f"{call.server}/{call.function}", trace.SpanKind.SERVER, parent, attributes) as span:
+        name = f"{call.server}/{call.function}"
+        with self.span(name, trace.SpanKind.SERVER, parent, attributes, is_function=True) as span:
             if span.is_recording():
                 span.set_attributes(
                     {
@@ -189,7 +191,13 @@ class _Tracing:
 
     @contextmanager
     def span(
-        self, name: str, kind: trace.SpanKind, parent: context.Context, attributes: Mapping[str, Any]
+        self,
+        name: str,
+        kind: trace.SpanKind,
+        parent: context.Context,
+        attributes: Mapping[str, Any],
+        *,
+        is_function: bool = False,
     ) -> Iterator[trace.Span]:
         span = self._tracer.start_span(name, parent, kind, attributes)
         token = context.attach(trace.set_span_in_context(span, parent))
@@ -197,7 +205,12 @@ class _Tracing:
             yield span
         except GeneratorExit:  # the caller stopped reading a stream, which is not an error
             raise
-        except BaseException as error:  # recorded, and raised again
+        except BaseException as raised:  # recorded, and raised again
+            error = checked(raised)
+            # A function that lets a nested call's answer escape has failed.
+            if isinstance(error, ApplicationError) and (is_answer(error) or not is_function):
+                span.set_attribute("palm.status", int(error.status))
+                raise
             name = error.kind if isinstance(error, HandlerFailed | RefusedResult) else type(error).__name__
             span.set_attribute("error.type", name)
             span.set_status(trace.StatusCode.ERROR, str(error))

@@ -191,6 +191,15 @@ tests:
         exp_samples:
           - { labels: '{alertname="PalmRegistryNearlyFull"}', value: 1 }
 
+  - name: tasks end with application errors
+    interval: 1m
+    input_series:
+      - *registry_up
+      - { series: 'palm_tasks{server="s",state="failed"}', values: 0+1x20 }
+      - { series: 'palm_task_last_failure_timestamp_seconds{server="s"}', values: 0x20 }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: PalmTasksFailed, exp_alerts: [] }
+
   - name: a task fails, then the dispatcher dies, then the journal
     interval: 1m
     input_series:

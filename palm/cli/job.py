@@ -13,7 +13,7 @@ from typing import Any, Iterator
 from palm.cli import named_job
 from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client, route, stages
 from palm.cli.options import seconds
-from palm.cli.output import escape_payload, print_error, print_notice
+from palm.cli.output import error_entry, escape_payload, print_error, print_notice
 from palm.cli.output_files import ResultWriter
 from palm.cli.parser import CommandParser
 from palm.core.ledger import Ledger
@@ -168,7 +168,7 @@ class _Failures:
 
     def _report(self, line: int | None, error: PalmError, text: str) -> None:
         if len(self.listed) < MAX_LISTED_FAILURES:
-            self.listed.append({"line": line, "error": type(error).__name__, "text": str(error)})
+            self.listed.append({"line": line, **error_entry(error)})
         print_notice("job", text)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from palm.cli.cluster import as_json
 from palm.cli.options import add_action_options
-from palm.cli.output import format_time, print_notice, print_outcome, print_table, print_text
+from palm.cli.output import error_entry, format_time, print_notice, print_outcome, print_table, print_text
 from palm.cli.parser import CommandParser
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
@@ -70,8 +70,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def failure_entry(outcome: Outcome) -> dict[str, Any]:
-    error = outcome.error
-    return {"sequence": outcome.sequence, "id": outcome.id, "error": type(error).__name__, "text": str(error)}
+    return {"sequence": outcome.sequence, "id": outcome.id, **error_entry(outcome.error)}
 
 
 def origin_entry(record: Record) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from palm.cli.passwords import hide_passwords
 from palm.core.text.printable import one_line, printable, printable_lines
-from palm.errors import HandlerFailed
+from palm.errors import ApplicationError, HandlerFailed
 
 
 def print_notice(subcommand: str, text: object) -> None:
@@ -22,6 +22,14 @@ def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:
     print_notice(subcommand, error)
     if debug and isinstance(error, HandlerFailed):
         print(printable_lines(error.remote_traceback), file=sys.stderr)
+
+
+def error_entry(error: Exception | None) -> dict[str, object]:
+    """Describe a message's error for `--json`."""
+    entry: dict[str, object] = {"error": type(error).__name__, "text": str(error)}
+    if isinstance(error, HandlerFailed) and isinstance(error, ApplicationError):
+        entry.update(kind=error.kind, status=error.status, details=error.details, definite=error.definite)
+    return entry
 
 
 def print_outcome(subcommand: str, fields: object, text: str, *, as_json: bool) -> None:

@@ -74,11 +74,15 @@ def screen(
     table.add_column("function", overflow="fold")
     for name in ("in flight", "messages/s", "errors/s", "queue ms", "p50 ms", "p99 ms"):
         table.add_column(name, justify="right", no_wrap=True)
+    has_answers = any(rate.application_errors for rate in rates)
+    if has_answers:
+        table.add_column("4xx/s", justify="right", no_wrap=True)
     for rate in sorted(rates, key=lambda rate: (-(rate.rate or 0), -rate.in_flight)):
         table.add_row(
             escape(one_line(f"{rate.server}.{rate.function or '*'}")),
             f"{rate.in_flight:,}",
             *(_number(value) for value in (rate.rate, rate.errors, rate.queue_ms, rate.p50_ms, rate.p99_ms)),
+            *([_number(rate.application_errors)] if has_answers else []),
         )
     states = Counter(status.state for status in statuses)
     count = f"{len(statuses)} instance{'s' * (len(statuses) != 1)}"

@@ -7,6 +7,7 @@ import tasks.
 from __future__ import annotations
 
 import json
+import logging
 import time
 import traceback
 from contextlib import nullcontext
@@ -16,6 +17,7 @@ from typing import Any, Callable
 from django.core.management.base import CommandError
 from django.db import connections
 
+from palm.core.application_errors import checked, is_answer, is_retried
 from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
 from palm.django.catalog import TaskCatalog
 from palm.django.connection_limit import retrying_refused_connections
@@ -99,6 +101,8 @@ def worker_class(
         def __init__(self) -> None:
             super().__init__()
             self._palm_catalog = TaskCatalog(backend, check, start_s)
+            for name in ("django.tasks", "django_tasks"):
+                logging.getLogger(name).addFilter(_demote_answer)
 
         def run(self, payload: bytes) -> bytes:
             options = self._palm_catalog.options_for(payload)
@@ -118,7 +122,7 @@ def worker_class(
                 note_class(replacement, error)
                 raise replacement from error
             except BaseException as error:  # re-raised
-                note_class(error, error)
+                note_class(error, checked(error))
                 raise
 
         set_options(run, Options(process=True, shares_process=True, concurrency=concurrency, name_of=name_of))
@@ -127,6 +131,14 @@ def worker_class(
     tasks = {stored_name(backend.alias, name): entry["task"] for name, entry in schedules.items()}
     vars(DjangoWorker.run)["_palm_project"] = DjangoProject(backend.alias, tasks)
     return DjangoWorker
+
+
+def _demote_answer(record: logging.LogRecord) -> bool:
+    """Lower Django's own record of a failed task to DEBUG for an application error, so that no admin is emailed."""
+    if not (record.exc_info and is_answer(record.exc_info[1])):
+        return True
+    record.levelno, record.levelname = logging.DEBUG, "DEBUG"
+    return logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
 
 
 def _ignore(mark: str) -> None:
@@ -180,9 +192,9 @@ def _execute(
                 mark(OVERHEAD_MARK)
             value = normalize_json(returned)
         encoded = json.dumps(value).encode()
-    except retried:
-        raise  # the task has not finished
     except BaseException as error:  # re-raised
+        if is_retried(error, retried):
+            raise  # the task has not finished
         result.errors.append(base.TaskError(exception_class_path=class_path(error), traceback=traceback.format_exc()))
         update(result, status=base.TaskResultStatus.FAILED, finished_at=to_datetime(time.time()))
         signals.task_finished.send_robust(sender, task_result=result)  # receivers log the current exception

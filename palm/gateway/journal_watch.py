@@ -54,6 +54,8 @@ class JournalView(NamedTuple):
     """When a task of each server last failed, in Unix time. It is None until the journal has been read."""
     job_statuses: Mapping[str, JobStatus] = {}
     """The status of each unfinished named job, by its name."""
+    faults: Mapping[str, int] | None = None
+    """How many failed tasks of each server did not end with an application error, or None if that is unknown."""
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
@@ -113,6 +115,7 @@ class JournalWatch:
                 groups = self._view.error_groups if failures == self._failures else counts.error_groups(table)
                 named_jobs = NamedJobs(journal, table.namespace)
                 jobs = named_jobs.list()
+                faults, last_failures = self._read_faults()
                 self._view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),
@@ -124,7 +127,8 @@ class JournalWatch:
                     workers.functions(table),
                     counts.backlogs_by_name(table, has_caught_up=True),
                     explanations.holders(table),
-                    last_failures=self._last_failures(),
+                    last_failures=last_failures,
+                    faults=faults,
                     job_statuses=named_jobs.statuses([job for job in jobs if job.state != "finished"]),
                 )
                 self._failures = failures
@@ -137,12 +141,14 @@ class JournalWatch:
             self._view = self._view._replace(error=str(error))
         self._stale_at = time.monotonic() + pause_s
 
-    def _last_failures(self) -> dict[str, float]:
-        """Return the time of each server's latest failure, and remember it after the task has left the journal."""
+    def _read_faults(self) -> tuple[dict[str, int], dict[str, float]]:
+        """Return each server's number of failed tasks and the time of the latest, without application errors. The time
+        is remembered after the task has left the journal.
+        """
         known = dict(self._view.last_failures or {})
-        sql = "SELECT server, max(finished_at) FROM palm_tasks WHERE namespace = ? AND state = 'failed' GROUP BY 1"
-        [rows] = self._journal.read([(sql, [self._table.namespace])])
-        return known | {server: max(at or 0, known.get(server, 0)) for server, at in rows}
+        rows = counts.faults(self._table)
+        times = known | {server: max(at or 0, known.get(server, 0)) for server, _, at in rows}
+        return {server: count for server, count, _ in rows}, times
 
 
 def _task(info: TaskInfo) -> dict[str, Any]:

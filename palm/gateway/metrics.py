@@ -128,6 +128,12 @@ def _function_metrics(totals: ClusterTotals) -> Iterator[str]:
     for name, kind, help_text, field in (
         ("palm_messages_total", "counter", "Messages that have ended at the function", "ended"),
         ("palm_messages_failed_total", "counter", "Messages that raised, timed out or killed their process", "failed"),
+        (
+            "palm_application_errors_total",
+            "counter",
+            "Messages answered with an application error",
+            "application_errors",
+        ),
         ("palm_messages_in_flight", "gauge", "Messages that wait or run in the instances", "in_flight"),
     ):
         yield from _family(name, kind, help_text, ((labels, getattr(stats, field)) for labels, stats in counts.items()))

@@ -13,6 +13,7 @@ from palm.tasks import blocking
 from palm.tasks.names import IS_DJANGO
 from palm.tasks.queries import together
 from palm.tasks.records import (
+    APPLICATION_ERROR_PATTERN,
     decode_error,
     parse_queue,
 )
@@ -152,6 +153,16 @@ def _count_unserved_as_waiting(
         for rows in tx.execute_batch([(sql, [table.namespace, server, *times]) for server in unserved]):
             for *group, count in rows:
                 groups[tuple(group)].update({"waiting": count, state: -count})
+
+
+def faults(table: TaskTable) -> list[Row]:
+    """Return each server, its number of failed tasks and the time of the latest, without application errors."""
+    sql = (
+        "SELECT server, COUNT(*) - COUNT(*) FILTER (WHERE due_at <= ?), max(finished_at) FROM palm_tasks "
+        "WHERE namespace = ? AND state = 'failed' AND COALESCE(error, '') NOT LIKE ? GROUP BY 1"
+    )
+    [rows] = table.journal.read([(sql, [time.time(), table.namespace, APPLICATION_ERROR_PATTERN])])
+    return list(rows)
 
 
 def error_groups(table: TaskTable, server: str | None = None, function: str = "") -> list[ErrorGroup]:

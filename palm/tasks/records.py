@@ -30,6 +30,9 @@ SCHEDULE_KEY = "\tschedule "
 FAILED_STAGE, NOWHERE = "stage", "nowhere"
 """The values of the column `replay_from` once an at-most-once stage has finished. NULL stands for the payload."""
 
+APPLICATION_ERROR_PATTERN = '%, "_classes": "%'
+"""An SQL pattern for a stored application error. No error's text can match, because its quotes are escaped."""
+
 MAX_TRY_TEXT = 1_000
 """The length to which the texts of an error are cut in a task's history."""
 

@@ -67,6 +67,18 @@ def orm():
 def driver():
     psycopg.connect(**connection.get_connection_params()).close()
 """
+ANSWERS = """
+import palm
+from palm.django import task
+class SoldOut(palm.ApplicationError):
+    status = 409
+@task(retries=2, backoff=0.01)
+def general():
+    raise SoldOut("sold out", details=[1])
+@task(retries=2, backoff=0.01, retry_on=SoldOut)
+def listed():
+    raise SoldOut("sold out", details=[1])
+"""
 
 
 class Project:
@@ -227,3 +239,14 @@ def test_import_that_hangs_or_crashes_holds_up_no_other_task(project: Project) -
     assert project.run("jobs.pid") and hanging.state == "waiting"
     with pytest.raises(palm.DeadLettered, match="importing crashes.run; the last exited with code 3"):
         crashing.result(timeout=120)
+
+
+def test_application_error_is_retried_only_if_listed_and_is_not_logged(project: Project) -> None:
+    project.start(jobs=JOBS + ANSWERS)
+    for name, attempts in [("general", 1), ("listed", 3)]:
+        task = project.enqueue(f"jobs.{name}")
+        with pytest.raises(palm.ApplicationError) as raised:
+            task.result(timeout=120)
+        assert (raised.value.status, raised.value.details, task.info().attempts) == (409, [1], attempts)
+        assert project.read("finished").count(f"{task.id} FAILED") == 1
+    assert "SoldOut" not in project.read("log")

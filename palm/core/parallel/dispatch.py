@@ -171,8 +171,9 @@ class Dispatch:
         sequences: Sequence[int],
         statuses: Sequence[int] | None = None,
         now: int = 0,
+        application_errors: int = 0,
     ) -> list[tuple[int, Sequence[int]]]:
-        """Record that a worker has finished these messages.
+        """Record that a worker has finished these messages. Its `application_errors` do not count against its health.
 
         Returns indices into `sequences`, grouped by the ID of the `Invoke` effect with which each message was queued.
         Messages that have since been reassigned or cancelled are left out of the result.
@@ -190,7 +191,7 @@ class Dispatch:
                 groups[unit.invoke_id] = indices if earlier is None else concatenate_ids(earlier, indices)
         if state is not None and count:
             state.record_removed(flow, count)
-            failed = min(count, statuses.count(Status.FAILED)) if statuses else 0
+            failed = min(count, statuses.count(Status.FAILED) - application_errors) if statuses else 0
             ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
             if ran > 0:
                 state.destination.windows[flow].record_finished(max(0, ran - failed), failed, now)
@@ -253,6 +254,8 @@ class Dispatch:
         self.balancer.review_soon(now)
         if retry is None:
             window.record_rejection(now)
+        elif retry.is_answer:
+            window.record_finished(1, 0, now)
         else:
             window.record_finished(0, 1, now)
         if not unit.is_wanted:

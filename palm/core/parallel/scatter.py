@@ -371,7 +371,7 @@ class Scatter:
     def _on_part_failed(
         self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate
     ) -> None:
-        text = f"part {index} of {message.group.parts}: {failure.text}"
+        text = failure.text if failure.status else f"part {index} of {message.group.parts}: {failure.text}"
         labelled = failure._replace(text=text, indefinite=True)  # the other parts may take effect
         message.failure = message.failure or (labelled, status)
         if failure.kind == STOPPED:  # `gather` would hide that its result is partial

@@ -20,6 +20,7 @@ from palm.core.message import (
     Peer,
     Retry,
     Status,
+    count_answers,
     count_stopped,
     select_messages,
     select_outcomes,
@@ -60,9 +61,9 @@ class Completion:
             accepted = self.free_capacity(event.invoke_id, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
-            failed -= failed and count_stopped(payloads)
-            retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
-            stored = failed and sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
+            failed -= failed and count_stopped(payloads) + count_answers(payloads)
+            retried = sum(map(_is_retried_fault, payloads)) if Status.BUSY in statuses else 0
+            stored = failed and sum(map(_is_stored_fault, payloads))
             self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
@@ -249,3 +250,11 @@ class Completion:
                 table, batch.header, *columns, expires, now, previous_peer, batch.deaths, is_repeat=True
             )
         ]
+
+
+def _is_retried_fault(payload: Payload) -> bool:
+    return isinstance(payload, Retry) and not payload.is_answer
+
+
+def _is_stored_fault(payload: Payload) -> bool:
+    return isinstance(payload, Failure) and payload.retry is not None and not payload.status

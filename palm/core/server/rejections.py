@@ -153,7 +153,7 @@ class Rejections:
             return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)
         attempts = table.mark_rejected(items) if header.at_most_once and not header.parts else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
-        batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
+        batch.tries, batch.delay, batch.is_answer = retry or Retry(accepted.batch.tries, 0)
         if header.direction:
             batch.header, batch.statuses = (
                 header.with_direction(Direction.FROM_WORKER, header.term),
@@ -216,5 +216,5 @@ class Rejections:
             header.at_stage(len(header.route)), 0, sequences, [stage_name] * count, None, attempts, [status] * count
         )
         if retry is not None:
-            batch.tries, batch.delay = retry
+            batch.tries, batch.delay, batch.is_answer = retry
         return self._replies.send(batch, now) if count else []

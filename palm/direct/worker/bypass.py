@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Callable, NamedTuple, TypeVar
 
 from palm.core.effect import Invoke
-from palm.core.message import Failure, Status
+from palm.core.message import Failure, Status, count_answers
 from palm.direct.worker.outcomes import SUCCESS_CLASSES, Outcome, classes_of, outcome_of_call
 from palm.direct.worker.ranges import Rows
 from palm.direct.worker.row_messages import RowMessages
@@ -124,7 +124,7 @@ class Bypass:
         now = self._host.now()
         while self._uncounted:
             rows, failures, took_ns = self._uncounted.popleft()
-            self.instance.count_rows(rows, len(failures))
+            self.instance.count_rows(rows, len(failures) - count_answers(failures))
             stats.in_flight += rows
             stats.run_time_ns += took_ns
             stats.record_ends(failures, [Status.FAILED] * len(failures), took_ns // rows, now)

@@ -13,7 +13,7 @@ from typing import Any, Callable, Iterable, Iterator
 
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Finished
-from palm.core.message import Status
+from palm.core.message import Status, count_answers
 from palm.direct.messages import Failed
 from palm.direct.worker.block_size import BlockSize
 from palm.direct.worker.outcomes import Block, Outcome, outcome_of_event
@@ -211,7 +211,9 @@ class Calls:
         self._turn.note_progress()
         statuses = list(event.statuses or ())
         unrun = statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-        self._instance.count_rows(len(event.sequences) - unrun, statuses.count(Status.FAILED))
+        failed = statuses.count(Status.FAILED)
+        failed -= failed and count_answers(event.payloads)
+        self._instance.count_rows(len(event.sequences) - unrun, failed)
         running.unfinished -= len(event.sequences)
         if running.unfinished < max(self._enough_rows):
             self._signal.set()

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from logging import Logger
+from logging import DEBUG, Logger
 from typing import Sequence
 
 from palm.core.ledger import Ledger
-from palm.core.message import Payload, Status
+from palm.core.message import Failure, Payload, Status
 from palm.core.route import Route
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.messaging.message_errors import error_of
+from palm.wire.failure import has_status
 
 LOG_INTERVAL_NS = 10_000_000_000
 """Minimum interval between two log lines about failed messages."""
@@ -39,6 +40,14 @@ class FailureLog:
         failed = [index for index, status in enumerate(statuses) if status not in UNLOGGED_STATUSES]
         if self._log is None or not failed:
             return
+        answers = {index for index in failed if statuses[index] == Status.FAILED and _is_answer(payloads[index])}
+        if self._log.isEnabledFor(DEBUG):
+            for index in sorted(answers):
+                answer = error_of(sequences[index], statuses[index], payloads[index], self._route)
+                self._log.debug("message %d of the job to %s: %s", sequences[index], self._route_text, one_line(answer))
+        failed = [index for index in failed if index not in answers]
+        if not failed:
+            return
         self._failed += len(failed)
         if self._logged_at is not None and now - self._logged_at < LOG_INTERVAL_NS:
             return
@@ -57,6 +66,12 @@ class FailureLog:
             log_job_error(self._log, self._route, error)
         if self._failed or (error is not None and ledger.sent):
             self._log.error("the job to %s finished with errors: %s", self._route_text, ledger)
+
+
+def _is_answer(payload: Payload) -> bool:
+    if isinstance(payload, Failure):
+        return payload.status > 0
+    return isinstance(payload, bytes) and has_status(payload)
 
 
 def log_job_error(log: Logger, route: Route, error: BaseException) -> None:

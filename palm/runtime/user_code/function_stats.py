@@ -137,6 +137,7 @@ class FunctionStats:
         return {
             "count": self.count,
             "failed": self.failed,
+            **({"application_errors": self.application_errors} if self.application_errors else {}),
             "in_flight": self.in_flight,
             "latency_ms": {**latency, "max": self.max_latency_ns / MS},
         }

@@ -334,7 +334,7 @@ class LocalRunner:
         state.pace.remove(len(claims), ran, self._host.now())
         failures = []
         if finished.statuses:  # otherwise all have succeeded
-            failures = [outcome for outcome in outcomes if type(outcome) is Failed and not outcome.is_snooze]
+            failures = [outcome for outcome in outcomes if type(outcome) is Failed and outcome.is_fault]
         self._count_failures(state.lane.target.function, failures, ran)
         self._report_activity(ran, sum(failure.retry is None for failure in failures))
         self._end(outcomes)

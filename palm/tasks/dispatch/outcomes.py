@@ -7,7 +7,7 @@ from typing import NamedTuple, Sequence
 
 from palm.core.message import Failure, Payload, Status, StoredRetry
 from palm.core.route import Route
-from palm.errors import SNOOZED, FateUnknown, PalmError, with_definite
+from palm.errors import SNOOZED, ApplicationError, FateUnknown, PalmError, with_definite
 from palm.messaging.message_errors import error_of, evidence_of
 from palm.tasks.blocking import expired_error
 from palm.tasks.dispatch.progress import DIGEST_BYTES, FENCE
@@ -112,6 +112,11 @@ class Failed(NamedTuple):
     def is_snooze(self) -> bool:
         """Whether the function has only asked to run again later, which is not a try."""
         return self.retry is not None and getattr(self.error, "kind", "") == SNOOZED
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether the error counts against the instance's health."""
+        return not self.is_snooze and not isinstance(self.error, ApplicationError)
 
 
 class Crashed(NamedTuple):

@@ -337,6 +337,8 @@ class FoldCall(RunningFold):
         failure = self._user_failure(user_error, self.attempt(index))
         if self.maps and self._error_bytes > MAX_DETAILED_ERROR_BYTES:
             failure = failure._replace(text=shorten(failure.text, SHORT_ERROR_TEXT_BYTES), remote_traceback="")
+            if len(failure.details) > SHORT_ERROR_TEXT_BYTES:
+                failure = failure._replace(details="")
         encoded = self._fail_key(index, key, failure)
         self._error_bytes += len(encoded)
         return encoded

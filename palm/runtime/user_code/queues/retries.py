@@ -40,10 +40,13 @@ class Retries:
         if effect.expires is not None and delay >= effect.batch.header.without_overtime(effect.expires - now):
             text = f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more"
             return _with_tries(failure, tries, text)
-        self._stats.record_retry(failure, now, now + delay, tries)
+        is_answer = failure.status > 0
+        if not is_answer:  # the alerts about retries are for faults
+            self._stats.record_retry(failure, now, now + delay, tries)
         stored = stored_retry(tries, delay, effect, index)
-        return Retry(tries, max(1_000, delay)) if stored is None else failure._replace(retry=stored)
+        return Retry(tries, max(1_000, delay), is_answer) if stored is None else failure._replace(retry=stored)
 
 
 def _with_tries(failure: Failure, tries: int, text: str) -> Failure:
-    return failure._replace(text=f"{failure.text} ({text})", indefinite=failure.indefinite or tries > 1)
+    full_text = failure.text if failure.status else f"{failure.text} ({text})"  # an answer's text is for end users
+    return failure._replace(text=full_text, indefinite=failure.indefinite or tries > 1)
