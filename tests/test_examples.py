@@ -191,6 +191,7 @@ def errors(client: Client) -> None:
         "bob is in order",
         "sent 3  delivered 2  failed 1  expired 0  dead lettered 0  in flight 0",
     ]
+    assert load("errors/errors.py").describe_balance(client, "eve") == "404 no such account: {'account': 'eve'}"
 
 
 NUMBERS, WORK = Served("source/parity.py"), Served("source/work.py")

@@ -1,4 +1,4 @@
-"""Function options for failures: retries, a timeout, at-most-once execution and typed payloads."""
+"""Failures and expected errors: retries, a timeout, at-most-once execution, typed payloads and "not found"."""
 
 import asyncio
 import dataclasses
@@ -14,7 +14,17 @@ class Transfer:
     amount: int
 
 
+class NoSuchAccount(palm.ApplicationError):
+    status = 404
+
+
 class Bank(RegisteredServer):
+    def balance(self, account: str) -> int:
+        """Look up an account. An unknown one is the caller's mistake, so the server logs no error."""
+        if account != "ann":
+            raise NoSuchAccount("no such account", details={"account": account})
+        return 120
+
     @palm.function(retries=9, backoff=0.02, retry_on=ConnectionError)
     def rate(self, currency: str) -> float:
         """Query an unreliable service. PALM retries connection errors, so the caller does not see them."""
@@ -37,4 +47,4 @@ class Bank(RegisteredServer):
 
 
 if __name__ == "__main__":
-    run_server(Bank, "bank", ["rate", "audit", "pay"])
+    run_server(Bank, "bank", ["balance", "rate", "audit", "pay"])

@@ -1,6 +1,6 @@
-"""Three ways for a client to handle errors. Start `palm run bank.py`, then run `python errors.py`."""
+"""Four ways for a client to handle errors. Start `palm run bank.py`, then run `python errors.py`."""
 
-from palm import Client, HandlerFailed, MessageFailed
+from palm import ApplicationError, Client, HandlerFailed, MessageFailed
 
 
 def main(client):
@@ -19,7 +19,15 @@ def main(client):
     return [*lines, str(job.ledger)]
 
 
+def describe_balance(client, account):
+    try:
+        return f"{account} has {client.call('bank.balance', account, returns=int)}"
+    except ApplicationError as error:  # a client that imports NoSuchAccount can catch that instead
+        return f"{error.status} {error.text}: {error.details}"
+
+
 if __name__ == "__main__":
     with Client() as client:
         for line in main(client):
             print(line)
+        print(describe_balance(client, "eve"))
