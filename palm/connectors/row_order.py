@@ -10,9 +10,9 @@ from operator import itemgetter
 from typing import Any, Sequence
 
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_records import JobRecords, RecordKey
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.stored_records import ColumnWriters, RecordKind
-from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.ports.journal import Journal, Row, Statement, Transaction
 
 Cells = dict[str, Any]
@@ -30,10 +30,10 @@ class RowOrder:
 
     def __init__(self, job: JobContext, sink: str) -> None:
         self._job = job
-        self._states = StateTable(job.id, RecordKind.ROW_ORDER)
+        self._states = JobRecords(job.id, RecordKind.ROW_ORDER)
         self._sink = zlib.crc32(ascii(sink).encode())
-        self._latest: dict[StateKey, ColumnWriters] = {}
-        self._writes: list[tuple[int, list[str], set[StateKey]]] = []
+        self._latest: dict[RecordKey, ColumnWriters] = {}
+        self._writes: list[tuple[int, list[str], set[RecordKey]]] = []
         """For each row, its sequence number, the columns that it sets, and the spellings of its key."""
 
     def arrange(
@@ -82,7 +82,7 @@ class RowOrder:
                     self._job.check_owner(open_tx)
                 self._states.save(open_tx, [(*key, pack(latest)) for key, latest in self._latest.items()])
 
-    def _state_key(self, key: Any) -> StateKey:
+    def _state_key(self, key: Any) -> RecordKey:
         return self._sink, blake2b(ascii(key).encode(), digest_size=16).digest()
 
 

@@ -18,10 +18,10 @@ from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.connector import Connector, Continues, Sink
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.incremental import record_finish
+from palm.named_jobs.job_records import JobRecords, has_key_sql
 from palm.named_jobs.jobs import JobInfo, find_job
 from palm.named_jobs.merge import Merge
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 CONTINUED_SUFFIX = " (continued by another job)"
@@ -52,8 +52,8 @@ class Inheritance:
 
     def save(self, tx: Transaction, job: int) -> None:
         roots = [(0, token.encode(), root.encode(errors="surrogatepass")) for token, root in self.roots.items()]
-        StateTable(job, RecordKind.EARLIER_JOBS).save(tx, roots)
-        StateTable(job, RecordKind.FINISHED_FILES).save(tx, [(0, key, value) for key, value in self.files.items()])
+        JobRecords(job, RecordKind.EARLIER_JOBS).save(tx, roots)
+        JobRecords(job, RecordKind.FINISHED_FILES).save(tx, [(0, key, value) for key, value in self.files.items()])
         pin(tx, job)
 
 
@@ -115,15 +115,15 @@ def can_recreate(tx: Transaction, job: JobInfo, continues: Continues | None) -> 
 
 def load_roots(tx: Transaction, job: int) -> dict[str, str]:
     """Return `Inheritance.roots`."""
-    query = f"SELECT key, value FROM palm_stream_states WHERE job = ? AND stage = {RecordKind.EARLIER_JOBS}"
-    return {token.decode(): root.decode(errors="surrogatepass") for token, root in tx.execute(query, [job])}
+    records = JobRecords(job, RecordKind.EARLIER_JOBS).all(tx)
+    return {token.decode(): root.decode(errors="surrogatepass") for _, token, root in records}
 
 
 def find_successor(tx: Transaction, namespace: str, job: JobInfo) -> str | None:
     """Return the name of the newest job that continues this one, directly or through others."""
+    continues_it = has_key_sql(RecordKind.EARLIER_JOBS, 0)
     rows = tx.execute(
-        "SELECT name FROM palm_jobs CROSS JOIN palm_stream_states WHERE namespace = ? AND job = id "
-        f"AND stage = {RecordKind.EARLIER_JOBS} AND window_end = 0 AND key = ? ORDER BY id DESC LIMIT 1",
+        f"SELECT name FROM palm_jobs WHERE namespace = ? AND {continues_it} ORDER BY id DESC LIMIT 1",
         [namespace, job.token.encode()],
     )
     return rows[0][0] if rows else None
@@ -184,9 +184,9 @@ def _lock_finished(tx: Transaction, namespace: str, name: str) -> JobInfo:
 
 
 def _check_earlier(tx: Transaction, namespace: str, job: JobInfo) -> None:
-    runs = f"SELECT 1 FROM palm_stream_states WHERE job = ? AND stage = {RecordKind.INCREMENTAL_RUNS}"
+    runs = JobRecords(job.id, RecordKind.INCREMENTAL_RUNS).all_query()
     streams = "SELECT 1 FROM palm_streams WHERE job = ?"
-    is_incremental, has_state = tx.execute_batch([(runs, [job.id]), (streams, [job.id])])
+    is_incremental, has_state = tx.execute_batch([runs, (streams, [job.id])])
     if not is_incremental:
         raise _refusal(job.name, f"it is not incremental, and so has no list of its files: {NEW_FOLDER}")
     if has_state:

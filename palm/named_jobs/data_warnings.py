@@ -11,6 +11,7 @@ import hashlib
 import logging
 from typing import Callable, Iterable, Sequence
 
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.stored_records import RecordKind
 from palm.ports.journal import Row, Statement, Transaction
 
@@ -29,7 +30,7 @@ class DataWarnings:
 
     def __init__(self, job_name: str = "", stored: Iterable[Row] = ()) -> None:
         self._job_name = job_name
-        self._warned: dict[bytes, object] = {key: None for (key,) in stored}
+        self._warned: dict[bytes, object] = {key: None for _, key, _ in stored}
         self._unsaved: list[bytes] = []
 
     def warn(self, kind: str, subject: str, text: str) -> None:
@@ -70,16 +71,11 @@ class DataWarnings:
 
 
 def stored_warnings_query(job: int) -> Statement:
-    return f"SELECT key FROM palm_stream_states WHERE job = ? AND stage = {RecordKind.WARNINGS}", [job]
+    return JobRecords(job, RecordKind.WARNINGS).all_query()
 
 
 def save_warnings(tx: Transaction, job: int, keys: Iterable[bytes]) -> None:
-    for key in keys:
-        tx.defer(
-            "INSERT INTO palm_stream_states (job, stage, window_end, key, value) "
-            f"VALUES (?, {RecordKind.WARNINGS}, 0, ?, ?) ON CONFLICT DO NOTHING",
-            [job, key, b""],
-        )
+    JobRecords(job, RecordKind.WARNINGS).save(tx, [(0, key, b"") for key in keys])
 
 
 def _key_of(kind: str, subject: str) -> bytes:

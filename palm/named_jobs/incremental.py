@@ -16,12 +16,10 @@ from palm.core.route import Route, Stage
 from palm.errors import BadRequest, UnreadableRecord
 from palm.messaging.jobs.message_outcomes import Outcome
 from palm.named_jobs.connector import Connector, FileConnector, Sink
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack
 from palm.named_jobs.stored_records import IncrementalRuns, InputFile, RecordKind, RunTotals
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
-
-_RUNS_KEY = (0, b"")
 
 
 class LastRun(NamedTuple):
@@ -127,12 +125,12 @@ def _oldest_of(*files: InputFile | None) -> InputFile | None:
 
 
 def _load(tx: Transaction, job: int) -> IncrementalRuns:
-    stored = StateTable(job, RecordKind.INCREMENTAL_RUNS).get(tx, _RUNS_KEY)
+    stored = JobRecords(job, RecordKind.INCREMENTAL_RUNS).get(tx)
     return IncrementalRuns() if stored is None else msgspec.msgpack.decode(stored, type=IncrementalRuns)
 
 
 def _save(tx: Transaction, job: int, runs: IncrementalRuns) -> None:
-    StateTable(job, RecordKind.INCREMENTAL_RUNS).save(tx, [(*_RUNS_KEY, pack(runs))])
+    JobRecords(job, RecordKind.INCREMENTAL_RUNS).put(tx, pack(runs))
 
 
 def _counted(count: int, noun: str) -> str:

@@ -17,9 +17,9 @@ from palm.messaging.core import ClientCore
 from palm.messaging.options import CallSpec
 from palm.named_jobs.data_warnings import DataWarnings
 from palm.named_jobs.frame_warnings import FrameWarnings
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.named_jobs.stored_records import RecordKind, SourceTypes
-from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads import marks
 from palm.payloads.column_types import (
@@ -306,7 +306,7 @@ class JobTypes:
         return _recode_rows(list(payloads), columns) if columns and _LONG_FRACTION.search(b" ".join(payloads)) else {}
 
     def load(self, tx: Transaction, job: int) -> None:
-        stored = StateTable(job, RecordKind.SOURCE_TYPES).load(tx, [_SOURCE_TYPES_KEY, _ARROW_TYPES_KEY])
+        stored = JobRecords(job, RecordKind.SOURCE_TYPES).load(tx, [_SOURCE_TYPES_KEY, _ARROW_TYPES_KEY])
         if arrow_types := stored.get(_ARROW_TYPES_KEY):
             self.arrow_types = self.saved_arrow_types = msgspec.msgpack.decode(arrow_types)
         self.saved = stored.get(_SOURCE_TYPES_KEY) or self.saved
@@ -323,13 +323,11 @@ class JobTypes:
 
     def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
         if dumped != self.saved:
-            StateTable(job, RecordKind.SOURCE_TYPES).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
+            JobRecords(job, RecordKind.SOURCE_TYPES).put(tx, dumped, _SOURCE_TYPES_KEY)
 
     def save_arrow_types(self, tx: Transaction, job: int, arrow_types: dict[str, bytes]) -> None:
         if arrow_types is not self.saved_arrow_types:
-            StateTable(job, RecordKind.SOURCE_TYPES).save(
-                tx, [(*_ARROW_TYPES_KEY, msgspec.msgpack.encode(arrow_types))]
-            )
+            JobRecords(job, RecordKind.SOURCE_TYPES).put(tx, msgspec.msgpack.encode(arrow_types), _ARROW_TYPES_KEY)
 
     def _columns_of(self, index: int) -> FunctionColumns | None:
         if index not in self._columns:

@@ -19,6 +19,7 @@ from palm.errors import BadRequest, NoSuchJob, did_you_mean
 from palm.messaging.jobs.message_outcomes import Outcome, decode_outcome
 from palm.messaging.payloads import ResultDecoder
 from palm.named_jobs.incremental import LastRun, load_last_run
+from palm.named_jobs.job_records import join_sql, value_sql
 from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import FAILED_RESULTS_NUMBER, load_rejected_results, queue_rejected_results
 from palm.named_jobs.source_records import records_of
@@ -44,16 +45,12 @@ OLD_OUTPUT_STAYS = (
 DIRECT_PREFIX = "direct "
 """Precedes the description of a direct job's source."""
 
-_DIRECT_RECORD = (
-    f"SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {RecordKind.DIRECT} AND window_end"
-)
 _FAILED_KEYS = (
     f"coalesce((SELECT failures FROM palm_emitted WHERE job = palm_jobs.id AND number = {FAILED_RESULTS_NUMBER}), 0)"
 )
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
-    f"(SELECT value FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {RecordKind.MERGE_PROGRESS} LIMIT 1), "
-    f"({_DIRECT_RECORD} = {DirectRecord.SHARE}), "
+    f"{value_sql(RecordKind.MERGE_PROGRESS)}, {value_sql(RecordKind.DIRECT, DirectRecord.SHARE)}, "
     "(SELECT count(DISTINCT rejected.id) FROM palm_rejected_results AS rejected "
     f"WHERE job = palm_jobs.id AND sequence IS NULL AND is_queued = 0) + {_FAILED_KEYS} + "
     f"(SELECT count(*) FROM palm_stream_failures WHERE job = palm_jobs.id AND is_queued = 0 AND {RETRIABLE_STEPS}), "
@@ -225,8 +222,8 @@ class NamedJobs:
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
             )
-            query = f"SELECT {_FAILED_KEYS}, ({_DIRECT_RECORD} = {DirectRecord.REDUCES}) FROM palm_jobs WHERE id = ?"
-            [(failed_keys, reduces)] = tx.execute(query, [job.id])
+            columns = f"{_FAILED_KEYS}, {value_sql(RecordKind.DIRECT, DirectRecord.REDUCES)}"
+            [(failed_keys, reduces)] = tx.execute(f"SELECT {columns} FROM palm_jobs WHERE id = ?", [job.id])
             if reduces is not None and (counts or failed_keys):
                 raise BadRequest(
                     f"the direct map-reduce {name!r} cannot be retried, because its tables are merged only once: "
@@ -276,10 +273,9 @@ class NamedJobs:
     def watermark_holders(self) -> Sequence[tuple[str, str]]:
         """Internal: return the name of each running job whose watermark is held back, and the reason."""
         with self._transaction(read_only=True) as tx:
+            records = join_sql(RecordKind.WATERMARK_HOLDER, "name")
             rows = tx.execute(
-                "SELECT name, value FROM palm_jobs JOIN palm_stream_states ON job = id "
-                "WHERE namespace = ? AND state = 'running' AND updated_at > ? "
-                f"AND stage = {RecordKind.WATERMARK_HOLDER}",
+                f"{records} AND namespace = ? AND state = 'running' AND updated_at > ?",
                 [self._namespace, self._journal.now() - 3 * HEARTBEAT_INTERVAL_S],
             )
         return [(name, reason.decode()) for name, reason in sorted(rows)]

@@ -9,9 +9,9 @@ import os
 from typing import NamedTuple
 
 from palm.messaging.core import ClientCore
+from palm.named_jobs.job_records import JobRecords, join_sql
 from palm.named_jobs.records import escape_for_storage, pack, unpack
 from palm.named_jobs.stored_records import OwnerRecord, RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 
@@ -31,16 +31,13 @@ def save_owner(job: int, core: ClientCore, tx: Transaction) -> None:
     [(token,)] = tx.execute("SELECT owner FROM palm_jobs WHERE id = ?", [job])
     assert core.engine is not None, "a client connects before it claims a job"
     owner = Owner(escape_for_storage(core.engine.host.name), os.getpid(), escape_for_storage(core.world.name))
-    StateTable(job, RecordKind.OWNER).save(tx, [(0, b"", pack(OwnerRecord(token, owner)))])
+    JobRecords(job, RecordKind.OWNER).put(tx, pack(OwnerRecord(token, owner)))
 
 
 def load_owners(tx: Transaction, namespace: str) -> dict[int, Owner]:
     """Return the recorded owners of the jobs that have not been marked as stopped or finished, by job id."""
-    rows = tx.execute(
-        "SELECT id, owner, value FROM palm_jobs CROSS JOIN palm_stream_states "
-        f"WHERE namespace = ? AND state = 'running' AND job = id AND stage = {RecordKind.OWNER}",
-        [namespace],
-    )
+    records = join_sql(RecordKind.OWNER, "id, owner")
+    rows = tx.execute(f"{records} AND namespace = ? AND state = 'running'", [namespace])
     owners = {}
     for job, token, value in rows:
         record = OwnerRecord(*unpack(value))

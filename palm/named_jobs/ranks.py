@@ -13,10 +13,10 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Iterable, Mapping, Sequence
 
+from palm.named_jobs.job_records import JobRecords, RecordKey
 from palm.named_jobs.queries import Queries
 from palm.named_jobs.records import escape_for_storage, pack, unpack
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.ports.journal import Transaction
 
 Ranks = int | tuple[int, ...]
@@ -33,19 +33,19 @@ RANKS_PER_COMMIT = 1 << 20
 
 
 def save_ranks(tx: Transaction, job: int, ranks: Mapping[Name, Sequence[int]]) -> None:
-    StateTable(job, RecordKind.RANKS).save(tx, [(*_key_of(name), pack(values)) for name, values in ranks.items()])
+    JobRecords(job, RecordKind.RANKS).save(tx, [(*_key_of(name), pack(values)) for name, values in ranks.items()])
 
 
 def load_ranks(tx: Queries, job: int, names: Iterable[Name]) -> dict[Name, list[int]]:
     keys = {name: _key_of(name) for name in names}
-    stored = StateTable(job, RecordKind.RANKS).load(tx, keys.values())
+    stored = JobRecords(job, RecordKind.RANKS).load(tx, keys.values())
     return {name: unpack(stored.get(key) or pack([OLDEST])) for name, key in keys.items()}
 
 
 def has_ranks(job: int, tx: Queries) -> bool:
-    return bool(StateTable(job, RecordKind.RANKS).page(tx, 1))
+    return bool(JobRecords(job, RecordKind.RANKS).count(tx, 0, limit=1))
 
 
-def _key_of(name: Name) -> StateKey:
+def _key_of(name: Name) -> RecordKey:
     sequence, id = name
     return 0, blake2b(pack((sequence, escape_for_storage(id))), digest_size=16).digest()

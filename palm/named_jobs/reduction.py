@@ -24,6 +24,7 @@ from palm.core.message import Instance
 from palm.errors import BadRequest, PalmError
 from palm.named_jobs.connector import Sink
 from palm.named_jobs.iterable_sources import hooks_of
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.jobs import OLD_OUTPUT_STAYS, JobInfo
 from palm.named_jobs.progress import Ending, Progress
 from palm.named_jobs.records import load_unfinished, pack, results_of
@@ -31,13 +32,10 @@ from palm.named_jobs.rejections import save_failed_results
 from palm.named_jobs.sender import Segment, SendOptions
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stored_records import RecordKind, ReductionHistory
-from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unfinished import ReducedMessages
 from palm.ports.journal import Transaction
 
 Outcome = TypeVar("Outcome", bytes, PalmError)
-
-_HISTORY_KEY = (0, b"")
 
 
 class _NewOutcomes:
@@ -85,7 +83,7 @@ class ReductionSender:
         self._has_groups = any(instance.every for instance in instances)
         self._has_one_reduction = sum(kind_named(instance.kind).reduces for instance in instances) == 1
         self._sinks = sinks
-        self._states = StateTable(job.id, RecordKind.REDUCTION)
+        self._records = JobRecords(job.id, RecordKind.REDUCTION)
         self._history = self._journal.transact(self._load_history, read_only=True)
         self._open_messages.postponed = self._history.failed_messages
 
@@ -155,7 +153,7 @@ class ReductionSender:
 
         def write(tx: Transaction) -> None:
             save_failed_results(tx, self._job.id, errors)
-            self._states.save(tx, [(*_HISTORY_KEY, history)])
+            self._records.put(tx, history)
             for sequences in finished_chunks:
                 self._close_chunk(tx, sequences, failures)
 
@@ -186,7 +184,7 @@ class ReductionSender:
     # -- the history --------------------------------------------------------------------------------------------------
 
     def _load_history(self, tx: Transaction) -> ReductionHistory:
-        if stored := self._states.get(tx, _HISTORY_KEY):
+        if stored := self._records.get(tx):
             return msgspec.msgpack.decode(stored, type=ReductionHistory)
         if self._job.ledger.delivered:  # releases up to 0.6.0 store no keys
             return ReductionHistory(earlier_keys=None)
@@ -232,7 +230,7 @@ class ReductionSender:
     def _postpone(self, messages: set[int]) -> None:
         """Discard this pass. The runner starts another without these messages, and then one for them."""
         history = msgspec.structs.replace(self._history, failed_messages=self._history.failed_messages | messages)
-        self._outcome_queue.record(Progress(write=lambda tx: self._states.save(tx, [(*_HISTORY_KEY, pack(history))])))
+        self._outcome_queue.record(Progress(write=lambda tx: self._records.put(tx, pack(history))))
 
     def _refuse_retry(self, failures: dict[int, Ending], reason: str) -> None:
         name = self._job.name

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Protocol, Sequence
 
 from palm.core.route import RouteText, parse_route
 from palm.core.windows import US_PER_S
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.owner import Owner, load_owners
 from palm.named_jobs.stored_records import RecordKind
 from palm.named_jobs.streams.failed_timers import EVENT_ROWS
@@ -88,10 +89,8 @@ def load_statuses(tx: Transaction, namespace: str, jobs: Sequence[Job], now: flo
 
 def forget_status(tx: Transaction, job: int) -> None:
     """Delete the records that only an unfinished job needs."""
-    tx.execute(
-        "DELETE FROM palm_stream_states WHERE job = ? AND stage IN (?, ?)",
-        [job, RecordKind.OWNER, RecordKind.WAITING_EVENTS],
-    )
+    JobRecords(job, RecordKind.OWNER).clear(tx)
+    JobRecords(job, RecordKind.WAITING_EVENTS).clear(tx)
 
 
 def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list[StageStatus]:
@@ -109,7 +108,7 @@ def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list
         waiting = _load_all_waiting(tx, job.id, index, owner) if is_timed else Waiting(0)
         pending = StateTable(job.id, RecordKind.AGENDA - index if is_timed else index).page(tx, 1, until=NO_TIMER - 1)
         holdup = (
-            StateTable(job.id, RecordKind.WATERMARK_HOLDER).get(tx, (index, b"")) if job.state == "running" else None
+            JobRecords(job.id, RecordKind.WATERMARK_HOLDER).get(tx, (index, b"")) if job.state == "running" else None
         )
         stages.append(
             StageStatus(
@@ -130,7 +129,5 @@ def _load_stages(tx: Transaction, job: Job, rows: list[Row], now: float) -> list
 def _load_all_waiting(tx: Transaction, job: int, index: int, owner: str) -> Waiting:
     """Count the events in a timed stage's agenda, and those that failed timers hold back."""
     in_agenda = load_waiting(tx, job, index, owner)
-    rows = "SELECT 1 FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end = ? LIMIT ?"
-    parameters = [job, RecordKind.FAILED_TIMERS - index, EVENT_ROWS, MAX_SCANNED_ROWS]
-    [(held,)] = tx.execute(f"SELECT count(*) FROM ({rows}) AS held", parameters)
+    held = JobRecords(job, RecordKind.FAILED_TIMERS - index).count(tx, EVENT_ROWS, limit=MAX_SCANNED_ROWS)
     return Waiting(in_agenda.events + held, in_agenda.is_exact and held < MAX_SCANNED_ROWS)

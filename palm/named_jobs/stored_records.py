@@ -6,7 +6,14 @@ stores a `TimedState` at 1.
 
 A negative `stage` is a `RecordKind`. Such records need no migration: a release that does not know one ignores it, and
 deletes it with the job. Releases share journals, so never change a number or a format. Values are MessagePack unless
-their kind says otherwise.
+their kind says otherwise. `job_records.py` reads and writes them.
+
+Some stored formats are outside this table, and must not change either:
+
+- `palm_jobs.source` ends with `CONTINUED_SUFFIX` once another job continues this one (`continuation.py`).
+- `palm_jobs.sent` is -1 in place of 0 for a job that older releases must not create again (`continuation.pin`).
+- The checksum in a file source's position counts rows in its higher bits (`parquet_checksum.py`).
+- A direct job's offset is wrapped in a dict if its chunks follow the newer rules (`chunk_marks.py`).
 """
 
 from __future__ import annotations

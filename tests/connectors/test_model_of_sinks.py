@@ -25,9 +25,9 @@ from palm.connectors.files.storage.locations import Location
 from palm.connectors.sql import stored_keys
 from palm.errors import ResultRejected
 from palm.journal.urls import open_journal
+from palm.named_jobs import job_records
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.records import pack, result_ids
-from palm.named_jobs.streams import tables
 from tests.connectors.destinations import Destination, Folders, Records, Result, Tables
 from tests.connectors.topics import Topics
 from tests.direct.buckets import ROOT, Store, object_store
@@ -213,7 +213,7 @@ def check_job(
     context = create_job(journal, messages, destinations[0].encode)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(stored_keys, "MAX_PARAMETERS", rng.choice([2, 512]))
-        patch.setattr(tables, "ROWS_PER_STATEMENT", rng.choice([2, 1024]))
+        patch.setattr(job_records, "ROWS_PER_STATEMENT", rng.choice([2, 1024]))
         patch.setattr(line_batches, "_BATCH_BYTES", rng.choice([50, 1000]))
         patch.setattr(writers, "_SAMPLE_BATCHES", 1)
         process = Process(journal, patch)

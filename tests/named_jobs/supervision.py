@@ -16,8 +16,18 @@ from typing import Any, NamedTuple
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.named_jobs import commit, iterator_source, outbox, queues, reader, runner, sender, waiting_results
-from palm.named_jobs.streams import partitions, reading, tables, watermarks
+from palm.named_jobs import (
+    commit,
+    iterator_source,
+    job_records,
+    outbox,
+    queues,
+    reader,
+    runner,
+    sender,
+    waiting_results,
+)
+from palm.named_jobs.streams import partitions, reading, watermarks
 from palm.named_jobs.streams import sender as stream_sender
 from palm.sim.journal import Standby
 from palm.sim.user_code.effects import Effect, LoseReply, Refuse, effect
@@ -50,7 +60,7 @@ LIMITS = [
     ([partitions], "MAX_REQUEST_EVENTS", [2, 1000, 1000]),
     ([partitions], "REQUEST_BYTES", [300, 100_000]),
     ([reading], "PAGE_ROWS", [2]),
-    ([tables], "ROWS_PER_STATEMENT", [2, 1024]),
+    ([job_records], "ROWS_PER_STATEMENT", [2, 1024]),
     ([watermarks], "PARTITION_IDLE_S", [IDLE_S]),
 ]
 """Small values for sizes and intervals, so that a few messages meet every limit within a few simulated seconds."""

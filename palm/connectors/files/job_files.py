@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Iterable, NamedTuple
 
+from palm.named_jobs.job_records import has_key_sql
 from palm.named_jobs.stored_records import RecordKind
 from palm.ports.journal import Transaction
 
@@ -38,10 +39,7 @@ class Writer(NamedTuple):
 
 def load_writers(tx: Transaction, tokens: Iterable[str]) -> dict[str, Writer]:
     """Return jobs by their tokens. Those that have been deleted, or use another journal, are missing."""
-    has_record = (
-        f"EXISTS (SELECT 1 FROM palm_stream_states WHERE job = palm_jobs.id AND stage = {RecordKind.FOLDER} "
-        "AND key = ?)"
-    )
+    has_record = has_key_sql(RecordKind.FOLDER)
     wanted = sorted(tokens)
     writers = {}
     for start in range(0, len(wanted), _TOKENS_PER_QUERY):

@@ -14,10 +14,10 @@ from palm.connectors.kafka.kafka_topic import Topic, library, log
 from palm.connectors.row_order import RowOrder
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.job_records import JobRecords, RecordKey
 from palm.named_jobs.records import id_prefix, load_identified_results, pack
 from palm.named_jobs.row_values import as_text, decode_result, recode_row
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.payloads import marks
 from palm.payloads.column_types import ColumnType, kind_of, map_scalars
 from palm.payloads.declared import StringForm
@@ -208,9 +208,9 @@ class _NewestRecords:
     def __init__(self, job: JobContext, sink: str) -> None:
         self._journal = job.journal
         self._check_owner = job.check_owner
-        self._states = StateTable(job.id, RecordKind.ROW_ORDER)
+        self._states = JobRecords(job.id, RecordKind.ROW_ORDER)
         self._sink = zlib.crc32(ascii(("newest", sink)).encode())
-        self._newest: dict[StateKey, tuple[int, OutgoingRecord]] = {}
+        self._newest: dict[RecordKey, tuple[int, OutgoingRecord]] = {}
 
     def arrange(
         self, records: dict[str, OutgoingRecord], ranks: Sequence[int]

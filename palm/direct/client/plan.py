@@ -26,11 +26,11 @@ from palm.direct.client.inputs import InputChange, InputFiles
 from palm.direct.messages import Answer, FailedRow
 from palm.direct.splits import FileRange, InputSplit, Slice, WrittenFile, WrittenTable
 from palm.named_jobs.incremental import with_reload_advice
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stored_records import DirectRecord, RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 MERGE_BYTES = 8 << 20
@@ -274,11 +274,10 @@ class Plan:
         job = self._context.id
         [(sent,)] = tx.execute("SELECT sent FROM palm_jobs WHERE id = ?", [job])
         sent = max(0, sent)  # see `continuation.pin`
-        query = "SELECT window_end, key, value FROM palm_stream_states WHERE job = ? AND stage = ?"
-        return sent, [_Record(*row) for row in tx.execute(query, [job, RecordKind.DIRECT])]
+        return sent, [_Record._make(row) for row in JobRecords(job, RecordKind.DIRECT).all(tx)]
 
     def _delete_records(self, tx: Transaction) -> None:
-        tx.execute("DELETE FROM palm_stream_states WHERE job = ? AND stage = ?", [self._context.id, RecordKind.DIRECT])
+        JobRecords(self._context.id, RecordKind.DIRECT).clear(tx)
 
     def _save(self, records: list[_Record], *writes: _Write) -> None:
         """Queue a write for the next commit. The caller holds the lock, so writes have the order of the changes."""
@@ -287,7 +286,7 @@ class Plan:
         self._threads.changed.notify_all()
 
     def _write(self, records: list[_Record], writes: Sequence[_Write], tx: Transaction) -> None:
-        StateTable(self._context.id, RecordKind.DIRECT).save(tx, records)
+        JobRecords(self._context.id, RecordKind.DIRECT).save(tx, records)
         for write in writes:
             write(tx)
 

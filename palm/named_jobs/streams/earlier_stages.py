@@ -14,12 +14,13 @@ from typing import Protocol, Sequence
 import msgspec
 
 from palm.core.windows import US_PER_S
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stalls import MAX_STALL_S
 from palm.named_jobs.stored_records import Offset, OffsetRange, RecordKind
 from palm.named_jobs.streams.events import Events, Indexes, pick
-from palm.named_jobs.streams.tables import StateTable, Write
+from palm.named_jobs.streams.tables import Write
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, PARTITION_IDLE_S
 
 
@@ -56,7 +57,7 @@ class EarlierStages:
         self._stages = stages
         self._predecessor = stages[-1] if is_adjacent else None
         self._has_warned = False
-        self._table = StateTable(job.id, RecordKind.RESULT_OFFSETS)
+        self._table = JobRecords(job.id, RecordKind.RESULT_OFFSETS)
         self._offsets: OffsetRange | None = None
         if stored := self._table.get(job.queries, (index, b"")):
             self._offsets = msgspec.msgpack.decode(stored, type=OffsetRange)

@@ -13,10 +13,10 @@ from typing import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from palm.named_jobs import job_records
 from palm.named_jobs.records import escape_for_storage, pack
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.stored_records import Entry, FailedTimer, Position, RecordKind
-from palm.named_jobs.streams import tables
 from palm.named_jobs.streams.agenda import Agenda, decode_entry, position_of
 from palm.named_jobs.streams.steps import Page
 from palm.named_jobs.streams.tables import StateTable, Write
@@ -53,7 +53,7 @@ class FailedTimers:
         """Return the committed failed timers of those keys that have one."""
         if not self._may_exist:
             return {}
-        stored = self._table.load(self._job.queries, state_keys=[(TIMER_ROWS, key) for key in keys])
+        stored = self._table.load(self._job.queries, record_keys=[(TIMER_ROWS, key) for key in keys])
         return {key: _decode_timer(value) for (_, key), value in stored.items() if value}
 
     def hold_events(self, timers: Timers, steps: list[Entry], page: Page) -> list[Entry]:
@@ -120,16 +120,16 @@ class FailedTimers:
 
     def _move_to_agenda(self, held_counts: dict[bytes, int], tx: Transaction) -> None:
         for key, count in held_counts.items():
-            for start in range(0, count, tables.ROWS_PER_STATEMENT):
-                limit = min(count - start, tables.ROWS_PER_STATEMENT)
+            for start in range(0, count, job_records.ROWS_PER_STATEMENT):
+                limit = min(count - start, job_records.ROWS_PER_STATEMENT)
                 rows = self._table.page(tx, limit, after=(EVENT_ROWS, key + b"\0"), until=EVENT_ROWS)
                 self._agenda.insert(tx, [decode_entry(value) for _, _, value in rows])
                 self._table.save(tx, [(EVENT_ROWS, row_key, None) for _, row_key, _ in rows])
 
     def _delete_failures(self, ids: list[str], tx: Transaction) -> None:
         # The ids have no index, so each statement scans the failures.
-        for start in range(0, len(ids), tables.ROWS_PER_STATEMENT):
-            group = ids[start : start + tables.ROWS_PER_STATEMENT]
+        for start in range(0, len(ids), job_records.ROWS_PER_STATEMENT):
+            group = ids[start : start + job_records.ROWS_PER_STATEMENT]
             tx.execute(
                 "DELETE FROM palm_stream_failures WHERE job = ? AND stage = ? AND sequence IS NULL "
                 f"AND id IN ({', '.join('?' * len(group))})",

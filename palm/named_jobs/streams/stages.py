@@ -25,6 +25,7 @@ import msgspec
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import BadRequest, JobChanged, LateEvent, MessageFailed, PalmError
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.progress import CaughtUp, Ending, Inputs, Progress
 from palm.named_jobs.queries import Queries
 from palm.named_jobs.ranks import Name
@@ -230,7 +231,7 @@ class WatermarkedStage(ABC):
         self._watermarks = Watermarks(NO_WATERMARK, {}, idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
-        self._explanations = StateTable(job.id, RecordKind.WATERMARK_HOLDER)
+        self._explanations = JobRecords(job.id, RecordKind.WATERMARK_HOLDER)
         self._explained_at = time.monotonic()
         self._explanation: bytes | None = None
         self._load_watermarks(job.queries)

@@ -4,23 +4,18 @@ stage in the job's route.
 
 from __future__ import annotations
 
-from functools import cache
 from itertools import chain
-from typing import Any, Callable, Iterable, Sequence
+from typing import Any, Callable, Sequence
 
+from palm.named_jobs.job_records import JobRecords, RecordKey
 from palm.named_jobs.queries import Queries
 from palm.named_jobs.records import pack, unpack
-from palm.ports.journal import Row, Transaction
-
-ROWS_PER_STATEMENT = 1024
-"""Each SQL statement reads or writes a group of rows, because every statement makes the thread release and reacquire
-the GIL. All groups share one round trip.
-"""
+from palm.ports.journal import Transaction
 
 MAX_ARCHIVE_BYTES = 32 << 20
 """How much of the archive of closed windows is fetched at once."""
 
-StateKey = tuple[int, bytes]
+StateKey = RecordKey
 """The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
 
 BEFORE_ALL: StateKey = (-(2**63), b"")
@@ -45,61 +40,8 @@ def write_of(sql: str, *parameters: object) -> Write:
     return lambda tx: tx.defer(sql, parameters)
 
 
-class StateTable:
+class StateTable(JobRecords):
     """The states of one stage of one job. Only the states that a batch needs are ever in memory."""
-
-    def __init__(self, job: int, stage: int) -> None:
-        self._job = int(job)
-        self._stage = int(stage)
-        self._stage_filter = f"job = {self._job} AND stage = {self._stage}"
-
-    def get(self, tx: Queries, state_key: StateKey) -> bytes | None:
-        return self.load(tx, [state_key]).get(state_key)
-
-    def load(self, tx: Queries, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
-        """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
-        none."""
-        wanted = sorted(state_keys)
-        values = self.load_columns(tx, *_columns_of(wanted, 2))
-        return {state_key: value for state_key, value in zip(wanted, values, strict=True) if value is not None}
-
-    def save(self, tx: Transaction, rows: Iterable[tuple[int, bytes, bytes | None]]) -> None:
-        """Store rows of `(window_end, key, value)`. If a value is None, delete that key's row instead."""
-        self.save_columns(tx, *_columns_of(sorted(rows), 3))
-
-    def load_columns(self, tx: Queries, ends: list[int], keys: list[bytes]) -> list[bytes | None]:
-        """Return the state or None for each window end and key. It is fastest if they are sorted, like the index."""
-        sizes = []
-        queries = []
-        for size, parameters in _groups(ends, keys):
-            # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
-            query = (
-                f"WITH wanted (number, at, name) AS (VALUES {_numbered_rows(size)}) SELECT number, value FROM wanted "
-                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name"
-            )
-            sizes.append(size)
-            queries.append((query, parameters))
-        values: list[bytes | None] = []
-        for size, rows in zip(sizes, tx.execute_batch(queries), strict=True):
-            values += map(dict[int, bytes](rows).get, range(size))
-        return values
-
-    def save_columns(self, tx: Transaction, ends: list[int], keys: list[bytes], values: list[Any]) -> None:
-        """Like `save`, with a list for each column. It is fastest if the rows are sorted."""
-        if None in values:
-            deleted = [(end, key) for end, key, value in zip(ends, keys, values, strict=True) if value is None]
-            tx.executemany(
-                f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end = ? AND key = ?", deleted
-            )
-            kept = (row for row in zip(ends, keys, values, strict=True) if row[2] is not None)
-            ends, keys, values = _columns_of(kept, 3)
-        for size, parameters in _groups(ends, keys, values):
-            rows = ", ".join([f"({self._job}, {self._stage}, ?, ?, ?)"] * size)
-            tx.defer(
-                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
-                "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
-                parameters,
-            )
 
     def page(
         self, tx: Queries, limit: int, *, after: StateKey = BEFORE_ALL, until: int = 0
@@ -110,7 +52,7 @@ class StateTable:
         time `until`.
         """
         return tx.execute(
-            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._stage_filter} "
+            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._filter} "
             "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key LIMIT ?",
             [*after, until, limit],
         )
@@ -121,18 +63,17 @@ class StateTable:
         tx.defer(
             "INSERT INTO palm_closed_windows (job, stage, closed_at, first_end, last_end, data) "
             "VALUES (?, ?, ?, ?, ?, ?)",
-            [self._job, self._stage, now, rows[0][0], last[0], pack(rows)],
+            [self._job, self._kind, now, rows[0][0], last[0], pack(rows)],
         )
         tx.defer(
-            f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end <= ? "
-            "AND (window_end, key) <= (?, ?)",
+            f"DELETE FROM palm_stream_states WHERE {self._filter} AND window_end <= ? AND (window_end, key) <= (?, ?)",
             [last[0], *last],
         )
 
     def load_closed(self, tx: Queries, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
         """Return the value with which each window and key last closed, if the journal still has it."""
         find = (
-            f"SELECT number, length(data) FROM palm_closed_windows WHERE {self._stage_filter} "
+            f"SELECT number, length(data) FROM palm_closed_windows WHERE {self._filter} "
             "AND last_end >= ? AND first_end <= ?"
         )
         ends = {end for end, _ in state_keys}
@@ -146,32 +87,16 @@ class StateTable:
         return states
 
     def last_window_end(self, tx: Queries) -> int | None:
-        [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._stage_filter}")
+        [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._filter}")
         return None if end is None else int(end)
 
+    def count_filled(self, tx: Queries, *, before: int) -> int:
+        """Count the values that are not empty, in the windows that end before this time."""
+        [(count,)] = tx.execute(*self._select("count(*)", "AND window_end < ? AND length(value) > 0", before))
+        return int(count)
 
-def _columns_of(rows: Iterable[Row], width: int) -> list[list[Any]]:
-    """Split rows into columns. Unlike `zip(*rows)`, this keeps no tuple per row to trigger garbage collections."""
-    cells = list(chain.from_iterable(rows))
-    return [cells[column::width] for column in range(width)]
-
-
-@cache
-def _numbered_rows(size: int) -> str:
-    return ", ".join(f"({number}, ?, ?)" for number in range(size))
-
-
-def _groups(ends: list[int], *binary_columns: list[bytes]) -> Iterable[tuple[int, list[object]]]:
-    """Split rows into groups for one statement each, and yield each group's size and parameters."""
-    start = 0
-    width = 1 + len(binary_columns)
-    while start < len(ends):
-        # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
-        size = min(ROWS_PER_STATEMENT, 1 << (len(ends) - start).bit_length() - 1)
-        parameters: list[object] = [None] * (size * width)
-        parameters[::width] = ends[start : start + size]
-        for position, column in enumerate(binary_columns, 1):
-            # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes.
-            parameters[position::width] = map(bytearray, column[start : start + size])
-        yield size, parameters
-        start += size
+    def sample_filled(self, tx: Queries, *, before: int, limit: int) -> tuple[int, int]:
+        """Like `count_filled`, for up to `limit` rows. Returns the number of rows, and of those that are not empty."""
+        sizes, parameters = self._select("length(value) AS size", "AND window_end < ? LIMIT ?", before, limit)
+        [(rows, filled)] = tx.execute(f"SELECT count(*), count(nullif(size, 0)) FROM ({sizes}) AS sizes", parameters)
+        return rows, filled

@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.stored_records import RecordKind, WaitingRecord
 from palm.named_jobs.streams.tables import StateTable, Write
@@ -18,8 +19,6 @@ from palm.wire.streams import NO_TIMER
 
 MAX_SCANNED_ROWS = 100_000
 """How many rows of an agenda a reader looks at if there is no valid count. That takes some tens of milliseconds."""
-
-_AGENDA_ROWS = f"FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end < {NO_TIMER}"
 
 
 class Waiting(NamedTuple):
@@ -33,12 +32,11 @@ class WaitingCount:
     """The count that the owner of a job keeps for the timed stage at `index`."""
 
     def __init__(self, job: int, index: int, tx: Transaction) -> None:
-        self._table = StateTable(job, RecordKind.WAITING_EVENTS)
+        self._table = JobRecords(job, RecordKind.WAITING_EVENTS)
         self._index = index
         [(self._owner,)] = tx.execute("SELECT owner FROM palm_jobs WHERE id = ?", [job])
-        query = f"SELECT count(*) {_AGENDA_ROWS} AND length(value) > 0"
         with journal_timeout(inf):  # a job must be able to start with an agenda of any size
-            [(self._events,)] = tx.execute(query, [job, RecordKind.AGENDA - index])
+            self._events = StateTable(job, RecordKind.AGENDA - index).count_filled(tx, before=NO_TIMER)
 
     def add(self, change: int) -> Write:
         """Change the count, and return the write that must be committed together with the agenda's rows."""
@@ -48,12 +46,9 @@ class WaitingCount:
 
 def load_waiting(tx: Transaction, job: int, index: int, owner: str) -> Waiting:
     """Read the count of the timed stage at `index`. `owner` is the job's current fencing token."""
-    if stored := StateTable(job, RecordKind.WAITING_EVENTS).get(tx, (index, b"")):
+    if stored := JobRecords(job, RecordKind.WAITING_EVENTS).get(tx, (index, b"")):
         record = WaitingRecord(*unpack(stored))
         if record.token == owner:
             return Waiting(record.events)
-    [(rows, events)] = tx.execute(
-        f"SELECT count(*), count(nullif(size, 0)) FROM (SELECT length(value) AS size {_AGENDA_ROWS} LIMIT ?) AS agenda",
-        [job, RecordKind.AGENDA - index, MAX_SCANNED_ROWS],
-    )
+    rows, events = StateTable(job, RecordKind.AGENDA - index).sample_filled(tx, before=NO_TIMER, limit=MAX_SCANNED_ROWS)
     return Waiting(events, rows < MAX_SCANNED_ROWS)

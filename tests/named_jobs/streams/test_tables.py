@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from palm.journal.urls import open_journal
-from palm.named_jobs.streams.tables import ROWS_PER_STATEMENT, StateTable
+from palm.named_jobs.job_records import ROWS_PER_STATEMENT
+from palm.named_jobs.streams.tables import StateTable
 
 INSERT_JOB = (
     "INSERT INTO palm_jobs (namespace, name, token, source, route, sinks, owner, state, created_at, updated_at) "

@@ -27,9 +27,9 @@ from palm.connectors.files.formats.table_schema import allowing_nulls_of, extend
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.payloads.column_types import ColumnType
 
 Batches = Iterable[tuple[Rows, ColumnType]]
@@ -105,7 +105,7 @@ class FolderSchema:
     def __init__(self, job: JobContext, url: str) -> None:
         self._job = job
         self._url = url
-        self._states = StateTable(job.id, RecordKind.PARQUET_SCHEMA)
+        self._records = JobRecords(job.id, RecordKind.PARQUET_SCHEMA)
         self._key = (zlib.crc32(ascii(url).encode()), b"")
 
     def fit_lines(self, lines: bytes, files: WrittenFiles) -> list[Any]:
@@ -150,7 +150,7 @@ class FolderSchema:
             self._reconcile(stored, schema, files)
         if stored is None or schema != stored:
             with self._job.journal.transaction() as tx:
-                self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
+                self._records.put(tx, schema.serialize().to_pybytes(), self._key)
 
     def _reconcile(self, stored: Schema | None, schema: Schema, files: WrittenFiles) -> None:
         """Rewrite the earlier files for a new schema, or warn that they differ from it."""
@@ -197,7 +197,7 @@ class FolderSchema:
 
     def load_serialized(self) -> bytes | None:
         with self._job.journal.transaction(read_only=True) as tx:
-            return self._states.load(tx, [self._key]).get(self._key)
+            return self._records.get(tx, self._key)
 
     def load(self) -> Schema | None:
         return load_schema(stored) if (stored := self.load_serialized()) else None

@@ -11,8 +11,8 @@ from typing import BinaryIO, ContextManager, Sequence
 from palm.connectors.files.formats.line_batches import Opener
 from palm.errors import JournalError
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateTable
 
 REPORT_INTERVAL_S = 1.0
 """A merge that is quicker than this reports nothing."""
@@ -52,4 +52,4 @@ class MergeProgress:
     def _store(self, text: bytes | None) -> None:
         key = self._url.encode(errors="replace")[-1024:]  # a limit of PostgreSQL's indexes
         with suppress(JournalError), self._job.journal.transaction() as tx:  # no reason to start the merge over
-            StateTable(self._job.id, RecordKind.MERGE_PROGRESS).save(tx, [(0, key, text)])
+            JobRecords(self._job.id, RecordKind.MERGE_PROGRESS).save(tx, [(0, key, text)])

@@ -6,8 +6,8 @@ import zlib
 from typing import Mapping
 
 from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_records import JobRecords, has_key_sql
 from palm.named_jobs.stored_records import RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 
@@ -16,39 +16,31 @@ class SinkState:
 
     def __init__(self, job: JobContext, url: str) -> None:
         self._job = job
-        self._states = StateTable(job.id, RecordKind.FOLDER)
+        self._records = JobRecords(job.id, RecordKind.FOLDER)
         self._sink = zlib.crc32(ascii(url).encode())
 
     def get(self, key: bytes) -> bytes | None:
         with self._job.journal.transaction(read_only=True) as tx:
-            return self._states.get(tx, (self._sink, key))
+            return self._records.get(tx, (self._sink, key))
 
     def starting_with(self, prefix: bytes) -> dict[bytes, bytes]:
         """Return the records whose keys are `prefix` followed by ASCII text, in the order of their keys."""
         with self._job.journal.transaction(read_only=True) as tx:
-            rows = tx.execute(
-                "SELECT key, value FROM palm_stream_states "
-                "WHERE job = ? AND stage = ? AND window_end = ? AND key >= ? AND key < ? ORDER BY key",
-                [self._job.id, RecordKind.FOLDER, self._sink, prefix, prefix + b"\xff"],
-            )
-        return dict(rows)
+            return self._records.starting_with(tx, self._sink, prefix)
 
     def find_other_jobs(self, key: bytes, *, active_since: float = 0) -> list[str]:
         """Return the tokens of other jobs that have this record for this path and have run since then, oldest first."""
         with self._job.journal.transaction(read_only=True) as tx:
-            rows = tx.execute(
-                "SELECT token FROM palm_jobs WHERE id <> ? AND updated_at >= ? AND EXISTS (SELECT 1 FROM "
-                "palm_stream_states WHERE job = palm_jobs.id AND stage = ? AND window_end = ? AND key = ?) "
-                "ORDER BY id",
-                [self._job.id, active_since, RecordKind.FOLDER, self._sink, key],
-            )
+            has_record = has_key_sql(RecordKind.FOLDER, self._sink)
+            query = f"SELECT token FROM palm_jobs WHERE id <> ? AND updated_at >= ? AND {has_record} ORDER BY id"
+            rows = tx.execute(query, [self._job.id, active_since, key])
         return [token for (token,) in rows]
 
     def save(self, records: Mapping[bytes, bytes | None]) -> None:
         """Change records atomically. None deletes one. Raises JobTakenOver if this process has lost the job."""
         with self._job.journal.transaction() as tx:
             if self._lock_job(tx):
-                self._states.save(tx, [(self._sink, key, value) for key, value in records.items()])
+                self._records.save(tx, [(self._sink, key, value) for key, value in records.items()])
 
     def check_owner(self) -> None:
         """Raise JobTakenOver if this process has lost the job."""

@@ -15,9 +15,9 @@ from palm.connectors.files.source.partitions import Partitions
 from palm.connectors.files.storage.locations import FileInfo
 from palm.core.text.printable import encodable
 from palm.named_jobs.incremental import count_added
+from palm.named_jobs.job_records import JobRecords
 from palm.named_jobs.records import pack, unpack
 from palm.named_jobs.stored_records import FinishedFile, InputFile, RecordKind
-from palm.named_jobs.streams.tables import StateTable
 from palm.ports.journal import Transaction
 
 REMEDY = (
@@ -71,11 +71,11 @@ class FinishedFiles:
     def __init__(self, job: int, source_index: int = 0, *, root: str | None = None) -> None:
         self._root = root
         self._job, self._source_index = job, source_index
+        self._records = JobRecords(job, RecordKind.FINISHED_FILES)
         self._stored: dict[bytes, bytes] = {}
 
     def load(self, tx: Transaction) -> None:
-        query = "SELECT key, value FROM palm_stream_states WHERE job = ? AND stage = ? AND window_end = ?"
-        self._stored = dict(tx.execute(query, [self._job, RecordKind.FINISHED_FILES, self._source_index]))
+        self._stored = self._records.in_group(tx, self._source_index)
         if self._root is not None:
             prefix = _FULL_PATH + _key_of(self._root)
             for key in [key for key in self._stored if key.startswith(prefix)]:
@@ -136,7 +136,7 @@ class FinishedFiles:
 
     def save(self, tx: Transaction, records: dict[bytes, bytes]) -> None:
         rows = [(self._source_index, key, value) for key, value in records.items()]
-        StateTable(self._job, RecordKind.FINISHED_FILES).save(tx, rows)
+        self._records.save(tx, rows)
 
     def add(self, tx: Transaction, files: Sequence[FileInfo], rows: int = 0) -> None:
         """Record files as finished, and count them and `rows` for this run. This must be part of the commit that stores
