@@ -11,7 +11,7 @@ import sys
 import threading
 from contextlib import closing, contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Iterator
+from typing import TYPE_CHECKING, Any, Iterator, get_args
 from urllib.parse import urlsplit
 
 from palm.cli.cluster import as_json, open_client, stages
@@ -20,6 +20,7 @@ from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry, failure_line, fail
 from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
+from palm.connectors.format_names import Format
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest
@@ -80,7 +81,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--format",
-        choices=["csv", "jsonl", "parquet", "lines", "whole"],
+        choices=list(get_args(Format)),
         help="format of the input files (default: by suffix, and otherwise lines)",
     )
     group.add_argument("--chunk", type=int, metavar="N", help="send up to N records in each message, as a small file")

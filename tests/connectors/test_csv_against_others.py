@@ -16,9 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import ConnectorError, Files
-from palm.connectors.files.formats import readers
+from palm.connectors.files.formats import line_formats
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn, decode_rows
+from palm.connectors.files.formats.interfaces import Content
+from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.writers import write_file
 from palm.connectors.files.source import file_source
 from palm.named_jobs.unreadable import Unreadable
@@ -157,7 +159,7 @@ def test_columns_are_converted_like_single_cells(path, cells, cls):
 )
 def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
     path.write_bytes("".join(["1\r\n", *pieces]).encode(errors="surrogateescape"))
-    with mock.patch.object(readers._Lines, "_encode_plainly", return_value=[]):
+    with mock.patch.object(line_formats._Lines, "_encode_plainly", return_value=[]):
         expected = read(Files(path, format=format))
     assert read(Files(path, format=format)) == expected
 
@@ -167,7 +169,8 @@ def test_a_block_of_lines_is_read_like_single_lines(path, pieces, format):
 def test_a_column_that_appears_late_is_in_the_header(rows):
     def written(**options):
         parts = [partial(io.BytesIO, msgspec.json.encode(row) + b"\n") for row in rows]
-        write_file(file := io.BytesIO(), "csv", parts, types=None, csv=CsvWriter(), **options)
+        content = Content(read_batches=partial(batches_of_lines, parts), types=None, csv=CsvWriter(), **options)
+        write_file(file := io.BytesIO(), "csv", content)
         return file.getvalue()
 
     names = list({name: None for row in rows for name in row})

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import logging
 import time
+from dataclasses import replace
+from functools import partial
 
 import pyarrow.parquet
 import pytest
@@ -12,8 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files.formats import parquet_writer, writers
+from palm.connectors.files.formats import parquet_format, parquet_writer, writers
 from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.formats.interfaces import Content
+from palm.connectors.files.formats.line_batches import batches_of_lines, typed_batches
 from palm.connectors.files.formats.parquet_writer import choose_schema, folder_tables, write_parquet, write_tables
 from palm.connectors.files.sink import merge_progress
 from palm.core.route import parse_route
@@ -61,12 +65,13 @@ def test_parquet_file_is_the_same_as_one_that_is_written_value_by_value(column):
 
     parts = [lambda line=line: io.BytesIO(line) for line in lines]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(writers, "_SAMPLE_BATCHES", 1)
+        patch.setattr(parquet_format, "_SAMPLE_BATCHES", 1)
+        content = Content(read_batches=partial(batches_of_lines, parts), types=types, csv=CsvWriter())
         try:
-            writers.write_file(file := io.BytesIO(), "parquet", parts, types=types, csv=CsvWriter(), may_restart=True)
+            writers.write_file(file := io.BytesIO(), "parquet", replace(content, may_restart=True))
             reach("one pass")
         except NewColumn:
-            writers.write_file(file := io.BytesIO(), "parquet", parts, types=types, csv=CsvWriter())
+            writers.write_file(file := io.BytesIO(), "parquet", content)
             reach("a later row needs another schema")
     assert content_of(file) == content_of(expected)
 
@@ -147,5 +152,5 @@ def test_long_merge_reports_its_progress_in_the_log_and_the_journal(sim, simulat
 
 def test_number_that_is_too_large_for_a_float_does_not_stop_a_parquet_file():
     parts, file = [lambda: io.BytesIO(b'{"x":1.5}\n{"x":1e400}\n')], io.BytesIO()
-    write_parquet(file, choose_schema(writers.typed_batches(parts, None)), writers.typed_batches(parts, None))
+    write_parquet(file, choose_schema(typed_batches(parts, None)), typed_batches(parts, None))
     assert pyarrow.parquet.read_table(file).to_pydict() == {"x": ["1.5", "1E+400"]}

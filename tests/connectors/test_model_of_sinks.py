@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from palm import JobTakenOver, JournalError
-from palm.connectors.files.formats import line_batches, writers
+from palm.connectors.files.formats import line_batches, parquet_format
 from palm.connectors.files.storage import upload_buffer
 from palm.connectors.files.storage.locations import Location
 from palm.connectors.sql import stored_keys
@@ -215,7 +215,7 @@ def check_job(
         patch.setattr(stored_keys, "MAX_PARAMETERS", rng.choice([2, 512]))
         patch.setattr(job_records, "ROWS_PER_STATEMENT", rng.choice([2, 1024]))
         patch.setattr(line_batches, "_BATCH_BYTES", rng.choice([50, 1000]))
-        patch.setattr(writers, "_SAMPLE_BATCHES", 1)
+        patch.setattr(parquet_format, "_SAMPLE_BATCHES", 1)
         process = Process(journal, patch)
         if store is not None:
             process.connect(store, rng)

@@ -26,7 +26,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.connectors.files.formats import readers, text
+from palm.connectors.files.formats import csv_format, line_formats, readers, text
 from palm.connectors.files.source import file_source
 from palm.connectors.files.storage.locations import Location
 from palm.errors import BadRequest, ConnectorError, JobChanged
@@ -166,7 +166,7 @@ def test_a_bad_json_line_fails_alone_with_its_text(tmp_path: Path) -> None:
 
 
 def test_a_line_that_is_too_long_fails_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (text, readers):
+    for module in (text, readers, line_formats, csv_format):
         monkeypatch.setattr(module, "MAX_PAYLOAD_BYTES", 10)
     assert records(tmp_path / "a.txt", f"1\n{'2' * 35}\n3") == [
         1,

@@ -8,9 +8,9 @@ import os
 from functools import cache, partial
 from typing import Any, ClassVar, Mapping, Sequence
 
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions, Selection
 from palm.connectors.files.sink.file_sink import FileSink
-from palm.connectors.files.source.chunks import ROW_FORMATS
 from palm.connectors.files.source.column_options import check_column_options, warn_of_unused_types
 from palm.connectors.files.source.earlier_job import EarlierJob
 from palm.connectors.files.source.file_source import FileSource
@@ -174,7 +174,7 @@ class Files(FileConnector):
     @property
     def writes_rows(self) -> bool:
         """Internal: whether this is an open sink of CSV, JSON Lines or Parquet."""
-        return self._sink is not None and self._sink.format in ROW_FORMATS
+        return self._sink is not None and FORMATS[self._sink.format].has_rows
 
     def __repr__(self) -> str:
         return self.describe()

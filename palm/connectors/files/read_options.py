@@ -5,12 +5,11 @@ from __future__ import annotations
 import codecs
 from collections.abc import Set
 from dataclasses import dataclass, field
-from typing import Any, Collection, Literal, Mapping, Sequence, get_args, get_origin
+from typing import Any, Collection, Mapping, Sequence, get_args, get_origin
 
+from palm.connectors.format_names import Format as Format
 from palm.core.pickling import accept_older_pickles
 from palm.errors import BadRequest
-
-Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
 
 class Selection(tuple[str, ...]):

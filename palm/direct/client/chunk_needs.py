@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Collection, Iterable
 
-from palm.connectors.files.formats.readers import format_of
+from palm.connectors.files.formats.format_table import FORMATS, format_of
 from palm.connectors.files.read_options import Format, ReadOptions
-from palm.connectors.files.source.chunks import ROW_FORMATS
 from palm.connectors.files.storage.locations import split_compression
 from palm.direct import chunk_marks
 from palm.direct.splits import InputSplit
@@ -23,9 +22,10 @@ class ChunkNeeds:
         names = [file_range.file.lower() for file_range in ranges]
         self._options = options
         self._types = types
-        self._writes_rows = any(format in ROW_FORMATS for format in sink_formats)
+        self._writes_rows = any(FORMATS[format].has_rows for format in sink_formats)
         self._has_new_chunks = any(map(chunk_marks.has_new_chunks, ranges))
         self._formats = {options.format or format_of(split_compression(name)[0]) for name in names}
+        self._reads_rows = any(FORMATS[format].has_rows for format in self._formats if format)
         self._has_undecided_files = not options.format and any(map(_has_undecided_format, names))
 
     def needs_current_workers(self, *, all_are_current: bool) -> bool:
@@ -34,13 +34,13 @@ class ChunkNeeds:
         """
         if self._has_new_chunks or self._writes_rows and self._types.returns_tables():
             return True
-        may_read_rows = self._has_undecided_files or not self._formats.isdisjoint(ROW_FORMATS)
+        may_read_rows = self._has_undecided_files or self._reads_rows
         if may_read_rows and self._types.takes_tables():
             return True
         return all_are_current and bool(self._options.chunk) and "parquet" in self._formats
 
     def warn_of_rows_as_text(self) -> None:
-        if not self._options.chunk and not self._formats.isdisjoint(ROW_FORMATS):
+        if not self._options.chunk and self._reads_rows:
             self._types.warn_of_rows_as_text()
 
 

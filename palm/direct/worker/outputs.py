@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Sequence
 
 import msgspec
 
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.core.limits import MAX_FRAME_BYTES
 from palm.direct.messages import Answer, Failed, FailedRow
 from palm.direct.worker.flat_rows import Fields
@@ -207,7 +208,7 @@ class Outputs:
     def _add_isolating(self, sink: SinkFiles, messages: list[_Message], first: int) -> list[tuple[int, str]]:
         """Add the results that the sink accepts. Returns the reason for each other message, numbered from `first`."""
         ids: list[str] = []
-        if sink.target.format == "whole":  # no other format needs them
+        if FORMATS[sink.target.format].is_whole:  # no other format needs them
             for rows, row_index, results in messages:
                 ids += result_ids(rows.id_of(row_index), len(results))
         try:

@@ -9,6 +9,8 @@ from typing import Any, Iterator, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.block import Block, ColumnRows
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
+from palm.connectors.files.formats.format_table import FORMATS
+from palm.connectors.files.formats.interfaces import OpenRequest
 from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.formats.text import byte_offset_of
@@ -135,13 +137,13 @@ class RangeReader:
         self._block_chars = BLOCK_CHARS // 4 + 1
         name = file_range.file
         self.reader, self.format = open_reader(
-            location, name, self.options, types, self._hinted_fields, stack, decisions
+            OpenRequest(location, name, self.options, types, self._hinted_fields, stack, decisions)
         )
         self._checks = FrameChecks(location.url, self.reader, self.options, types, request.text_columns)
         partitions = Partitions([], request.text_columns)
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
         _, compression = split_compression(name)
-        self.runs_to_end = compression is not None or location.is_http or self.format == "whole"
+        self.runs_to_end = compression is not None or location.is_http or FORMATS[self.format].is_whole
         self.chunk_rows = chunks.chunk_rows(self.options, self.format, types)
         self.has_new_chunks = self._choose_chunks()
         if (mark := chunk_marks.unwrapped(file_range.start.mark)) is not None:
@@ -156,7 +158,7 @@ class RangeReader:
         is an `UnencodedTable`. `block_size` and `max_bytes` limit the blocks of other rows.
         """
         id_prefix = None
-        if self.format != "whole":
+        if not FORMATS[self.format].is_whole:
             id_prefix = f"{self._request.prefix}{encodable(self.range.file)}:"
         done = set(self.range.done)
         mark = chunk_marks.unwrapped(self.range.start.mark)
@@ -310,7 +312,7 @@ class RangeReader:
         lines: list[int] = []
         records: list[bytes | Unreadable] = []
         for block, _ in read_records(self.reader, count, max_bytes):
-            lines += [0] * len(block.lines) if self.format == "whole" else block.lines
+            lines += [0] * len(block.lines) if FORMATS[self.format].is_whole else block.lines
             records += block.records
         if self._constants:
             records = add_columns(records, self._constants, self.options.select)

@@ -11,10 +11,13 @@ from functools import partial
 from operator import methodcaller
 from typing import Any, BinaryIO, Callable, Iterable, Iterator
 
+from palm.connectors.files.formats.csv_format import column_names
 from palm.connectors.files.formats.csv_writer import CsvWriter
+from palm.connectors.files.formats.format_table import FORMATS
+from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.formats.writers import encode_lines, tables_of, write_file
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.partitioning import Partitioner
@@ -79,7 +82,7 @@ class SinkFiles:
         self._size_bytes = 0
         self._buffer: PartitionBuffer | None = None
         """The results of the next files, if the sink has partitions."""
-        self._csv_columns: list[str] = []
+        self._header: list[str] = []
         self._first_rows: Rows | None = None
         self._whole_files: list[NewFile] = []
         """The results that wait to be written together, if each gets a file."""
@@ -91,7 +94,7 @@ class SinkFiles:
 
     def add(self, output: Output) -> None:
         """Raises ResultRejected, and adds nothing, if a result does not fit."""
-        if self.target.format == "whole":
+        if FORMATS[self.target.format].is_whole:
             self._add_whole_files(output)
         elif self.target.format == "parquet" and has_tables(output.payloads):
             self._add_returned_tables(output)
@@ -178,8 +181,8 @@ class SinkFiles:
             self._append([lines], len(lines))
             return
         partitioned = self._partitioner.split_lines(lines, types)
-        if self.target.format == "csv":
-            self._csv_columns = column_names([partitioned.lines], self._csv_columns)
+        if FORMATS[self.target.format].has_header:
+            self._header = column_names([partitioned.lines], self._header)
         buffer = self._open_buffer()
         buffer.add_lines(partitioned)
         if buffer.is_full:
@@ -274,14 +277,16 @@ class SinkFiles:
             from palm.connectors.files.formats.table_schema import written_schema
 
             write_tables(file, written_schema(self._schema), read_pieces())
-        elif self.target.format == "csv":
-            csv = CsvWriter(self.target.delimiter, spreadsheet=self.target.spreadsheet)
-            names = self._csv_columns or column_names(_batches_of(read_pieces()), [])
-            if names:
-                file.write(csv.format_header(names).encode())
-                file.writelines(csv.format_lines(names, batch) for batch in _batches_of(read_pieces()))
-        else:
-            file.writelines(read_pieces())
+            return
+        content = Content(
+            read_batches=lambda: _batches_of(read_pieces()),
+            types=self._types.result(),
+            csv=CsvWriter(self.target.delimiter, spreadsheet=self.target.spreadsheet),
+            dicts=self._types.dict_columns(),
+            columns=self._header,
+            has_all_columns=bool(self._header),
+        )
+        write_file(file, self.target.format, content)
 
 
 def _batches_of(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -10,6 +10,7 @@ from typing import Any, Iterator, Sequence
 
 import msgspec
 
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.parquet import import_pyarrow, json_rows
 from palm.connectors.files.read_options import Format
 from palm.errors import BadRequest, ResultRejected
@@ -58,7 +59,7 @@ def lines_of(table: Any, format: Format, partition_by: Sequence[str] = ()) -> by
     pieces = []
     for batch in table.to_batches(_LINES_ROWS):
         try:
-            rows = json_rows(batch, spell_out_floats=format == "csv")
+            rows = json_rows(batch, spell_out_floats=FORMATS[format].has_text_cells)
             for name, format_periods in formatters.items():
                 for row in rows:
                     row[name] = format_periods(row[name])

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import shutil
 from collections import deque
 from dataclasses import replace
-from itertools import chain, groupby, islice
-from typing import Any, BinaryIO, Container, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Any, BinaryIO, Sequence
 
 import msgspec
 
-from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn, Rows, decode_rows, decoder_for
-from palm.connectors.files.formats.line_batches import Opener as Opener
-from palm.connectors.files.formats.line_batches import batches_of_lines, decode_typed_rows, typed_batches
-from palm.connectors.files.formats.parquet import read_parquet
+from palm.connectors.files.formats.format_table import FORMATS
+from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.result_tables import has_tables, is_tabular, lines_of, tables_in
 from palm.connectors.files.read_options import Format
 from palm.errors import ResultRejected
@@ -23,8 +20,6 @@ from palm.payloads.column_types import ColumnType, scalars_in
 from palm.payloads.declared import StringForm
 from palm.payloads.marks import remove_marks
 
-_SAMPLE_BATCHES = 8
-"""The number of batches from which the schema of a Parquet file is guessed."""
 _FOREIGN_ENCODINGS = {
     "binary[postgres]",
     "binary[utf8]",
@@ -41,7 +36,7 @@ _decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
 def encode_lines(output: Output, format: Format, partition_by: Sequence[str] = ()) -> bytes:
     """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
     payloads = output.payloads
-    if format == "lines":
+    if not FORMATS[format].has_rows:
         return b"\n".join([*payloads, b""])
     try:
         deque(map(_decode_object, payloads), maxlen=0)
@@ -50,7 +45,7 @@ def encode_lines(output: Output, format: Format, partition_by: Sequence[str] = (
         if has_tables(payloads):
             return _encode_with_tables(output, format, partition_by)
         payloads = [_as_json(payload, output.form, format) for payload in payloads]
-    if format != "parquet" and (foreign := foreign_columns(output.types)):
+    if not FORMATS[format].has_types and (foreign := foreign_columns(output.types)):
         columns = {name: (column_type, None) for name, column_type in foreign.items()}
         payloads = [recode_row(payload, columns) for payload in payloads]
     text = b"".join(payloads)  # searching it is much faster than counting the line breaks of the result
@@ -91,97 +86,12 @@ def _as_json(payload: bytes, form: StringForm, format: Format) -> bytes:
     if isinstance(value, bytes):
         raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
     payload = msgspec.json.encode(value) if isinstance(value, str) else payload
-    return payload if format == "jsonl" or isinstance(value, dict) else b'{"value":%b}' % payload
+    if FORMATS[format].has_columns and not isinstance(value, dict):
+        return b'{"value":%b}' % payload
+    return payload
 
 
-def write_file(
-    file: BinaryIO,
-    format: Format,
-    parts: Sequence[Opener],
-    *,
-    types: ColumnType,
-    csv: CsvWriter,
-    open_existing: Opener | None = None,
-    may_restart: bool = False,
-    dicts: Container[str] = (),
-    columns: Sequence[str] = (),
-) -> None:
-    """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
-    records in `parts`.
-
-    `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
-    files get a column for every field that occurs in any record. `dicts` are the fields with the hint `dict`. A CSV
-    file begins with `columns`, even if no record has them.
-
-    With `may_restart`, the file is written in one pass, with the columns and types of its first rows. If a later row
-    may not fit them, NewColumn is raised, and the caller must discard the file.
-    """
-    if format == "parquet":
-        _write_parquet(file, parts, types, open_existing, may_restart, dicts)
-    elif format != "csv":
-        for part in [open_existing, *parts] if open_existing else parts:
-            with part() as lines:
-                shutil.copyfileobj(lines, file)
-    elif names := column_names(
-        islice(batches_of_lines(parts), 1 if may_restart else None), [*_existing_columns(csv, open_existing), *columns]
-    ):
-        file.write(csv.format_header(names).encode())
-        if open_existing is not None:
-            with open_existing() as existing:
-                for rows in csv.read_back(existing):
-                    file.write(csv.format_rows(names, rows).encode())
-        for batch in batches_of_lines(parts):
-            file.write(csv.format_lines(names, batch))
-    elif may_restart:
-        raise NewColumn
-
-
-def _write_parquet(
-    file: BinaryIO,
-    parts: Sequence[Opener],
-    types: ColumnType,
-    open_existing: Opener | None,
-    may_restart: bool,
-    dicts: Container[str],
-) -> None:
-    from palm.connectors.files.formats.arrow_lines import parse_lines  # imports pyarrow
-    from palm.connectors.files.formats.parquet_writer import choose_schema, table_of, write_tables
-
-    def existing_batches() -> Iterator[tuple[Rows, ColumnType]]:
-        if open_existing is not None:
-            with open_existing() as existing:
-                yield from read_parquet(existing, types)
-
-    def tables() -> Iterator[Any]:
-        for rows, existing_types in existing_batches():
-            yield table_of(schema, rows, existing_types)
-        for number, lines in enumerate(batches_of_lines(parts)):
-            if (table := parse_lines(lines, schema, types)) is not None:
-                yield table
-            elif may_restart and number >= _SAMPLE_BATCHES:
-                raise NewColumn
-            else:
-                yield table_of(schema, decode_typed_rows(lines, types), types)
-
-    surveyed = islice(typed_batches(parts, types), _SAMPLE_BATCHES if may_restart else None)
-    schema = choose_schema(chain(existing_batches(), surveyed), dicts=dicts)
-    write_tables(file, schema, tables())
-
-
-def _existing_columns(csv: CsvWriter, open_existing: Opener | None) -> list[str]:
-    if open_existing is None:
-        return []
-    with open_existing() as existing:
-        return list(dict.fromkeys(chain.from_iterable(next(csv.read_back(existing), []))))
-
-
-def column_names(batches: Iterable[bytes], known: Sequence[str]) -> list[str]:
-    """Return `known`, followed by the other fields of these JSON Lines in the order in which they first appear."""
-    names = dict.fromkeys(known)
-    for lines in batches:
-        names = names or dict.fromkeys(decode_rows(lines[: lines.index(b"\n")])[0])
-        try:  # much faster than decoding the rows
-            decoder_for(tuple(names)).decode_lines(lines)
-        except ValueError:
-            names |= dict.fromkeys(chain.from_iterable(decode_rows(lines)))
-    return list(names)
+def write_file(file: BinaryIO, format: Format, content: Content) -> None:
+    write = FORMATS[format].write
+    assert write is not None, "a whole file has the bytes of its result"
+    write(file, content)

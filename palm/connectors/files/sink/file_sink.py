@@ -13,15 +13,18 @@ import posixpath
 import re
 import zlib
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Callable, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.files.formats.csv_writer import CsvWriter, NewColumn
+from palm.connectors.files.formats.format_table import FORMATS, format_of
+from palm.connectors.files.formats.interfaces import Content
+from palm.connectors.files.formats.line_batches import Opener, batches_of_lines
 from palm.connectors.files.formats.parquet import import_pyarrow
-from palm.connectors.files.formats.readers import format_of
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import Opener, encode_lines, tables_of, write_file
+from palm.connectors.files.formats.writers import encode_lines, tables_of, write_file
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
@@ -69,16 +72,17 @@ class FileSink:
         stem = split_compression(target)[0]
         fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
         self.format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
+        self._traits = FORMATS[self.format]
         delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
         self.csv_options = delimiter, options.spreadsheet
         self.is_parquet_folder = self.format == "parquet" and not self._is_single_file
         self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
         self._index_check = IndexCheck(location.url, self.format, job.types or JobTypes())
         self.scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
-        self.uploads_each_result = self.format == "whole" and location.has_buckets
-        self.linger_s = 0.0 if self.format == "whole" else LINGER_S
+        self.uploads_each_result = self._traits.is_whole and location.has_buckets
+        self.linger_s = 0.0 if self._traits.is_whole else LINGER_S
         with self._translate_errors():
-            is_special = self._is_single_file and (self.format == "whole" or location.is_special())
+            is_special = self._is_single_file and (self._traits.is_whole or location.is_special())
         if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
@@ -106,7 +110,7 @@ class FileSink:
         if self.format == "parquet":
             import_pyarrow()
         self._folder: RecordFolder | None = None
-        if not self._is_single_file and self.format != "whole":
+        if not self._is_single_file and not self._traits.is_whole:
             self._folder = RecordFolder(location, self.format, write_options, self.scratch, job)
         with self._translate_errors():  # fails before any work is done if the directory is not writable
             location.check_bucket()
@@ -129,12 +133,12 @@ class FileSink:
 
     def _check_write_options(self) -> None:
         options, url = self._write_options, self._location.url
-        if options.partition_by and (self._is_single_file or self.format not in ("csv", "jsonl", "parquet")):
+        if options.partition_by and (self._is_single_file or not self._traits.has_rows):
             raise BadRequest(
                 f"partition_by needs a folder of CSV, JSON Lines or Parquet files, and not {url}: use a path such as "
                 "'out/{id}.parquet'"
             )
-        if options.replace and self.format == "whole":
+        if options.replace and self._traits.is_whole:
             raise BadRequest(
                 f"replace=True cannot be used with {url}, which gets a file for each result: use a folder of record "
                 "files, such as 'out/{id}.jsonl'"
@@ -151,7 +155,7 @@ class FileSink:
 
     def _write_output(self, output: Output) -> None:
         with self._translate_errors():
-            if self.format == "whole":
+            if self._traits.is_whole:
                 self._write_whole_files(output)
                 return
             if self.format == "parquet" and self._folder is not None:
@@ -189,7 +193,7 @@ class FileSink:
                 write_part(file, tables)
 
     def _warn_of_pairs(self) -> None:
-        if self.format in ("csv", "parquet") and self._job.types:
+        if self._traits.has_columns and self._job.types:
             self._job.types.warn_of_pairs(self._location.url)
 
     def _warn_if_binary(self, lines: bytes) -> None:
@@ -314,10 +318,8 @@ class FileSink:
         columns: Sequence[str] = (),
     ) -> None:
         has_warned = bool(self._csv.formula)
-        write = partial(
-            write_file,
-            format=self.format,
-            parts=parts,
+        content = Content(
+            read_batches=partial(batches_of_lines, parts),
             types=types,
             csv=self._csv,
             open_existing=open_existing,
@@ -332,11 +334,11 @@ class FileSink:
             return
         try:
             with open_file() as file:
-                write(file, may_restart=True)
+                write_file(file, self.format, replace(content, may_restart=True))
         except NewColumn:
             on_restart()
             with open_file() as file:
-                write(file)
+                write_file(file, self.format, content)
         if self._csv.formula and not has_warned:
             _LOG.warning(
                 "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "

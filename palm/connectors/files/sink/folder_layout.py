@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Collection, Iterable, Iterator, Sequence
 from urllib.parse import quote
 
-from palm.connectors.files.formats.readers import format_of
+from palm.connectors.files.formats.format_table import format_of
 from palm.connectors.files.job_files import ANY_FILE_ID, FILE_ID
 from palm.connectors.files.sink.partitioning import escape
 from palm.connectors.files.storage.locations import Location, split_compression

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Sequence
 
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.pandas_index import PandasNotes, has_unnamed_ids
 from palm.connectors.files.formats.parquet import import_pyarrow
 from palm.connectors.files.read_options import Format
@@ -22,7 +23,7 @@ class IndexCheck:
 
     def __init__(self, url: str, format: Format, types: JobTypes) -> None:
         self._url = encodable(url)
-        self._writes_rows = format in ("csv", "jsonl", "parquet")
+        self._writes_rows = FORMATS[format].has_rows
         self._types = types
         self._checked: deque[tuple[Any, frozenset[str]]] = deque(maxlen=MAX_SCHEMAS)
 

@@ -17,6 +17,7 @@ from uuid import UUID
 
 import msgspec
 
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
@@ -89,7 +90,7 @@ class Partitioner:
         return ResultRejected(f"the result has no column {column!r}, which partition_by needs")
 
     def check_other_columns(self, count: int) -> None:
-        if not count and self._format != "jsonl":
+        if not count and FORMATS[self._format].has_columns:
             raise ResultRejected(
                 f"the result has only the columns of partition_by, and a {self._format} file needs another"
             )

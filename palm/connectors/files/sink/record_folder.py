@@ -10,8 +10,10 @@ from functools import cache
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
+from palm.connectors.files.formats.csv_format import column_names
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import column_names, encode_lines, tables_of
+from palm.connectors.files.formats.writers import encode_lines, tables_of
 from palm.connectors.files.job_files import OLD_FILES_KEY
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.sink.backfills import BackfillCheck
@@ -68,7 +70,7 @@ class RecordFolder:
         self._own_tokens = job.earlier_tokens | {job.token}
         self._backfills = BackfillCheck(location, self._layout, job) if self._is_incremental else None
         self._type_check: TypeCheck | None = None
-        self._csv_columns: list[str] = []
+        self._header: list[str] = []
         """The columns that the partitions of this run have had so far."""
 
     def open(self) -> None:
@@ -97,11 +99,11 @@ class RecordFolder:
         if self._partitioner is not None:
             partitioned = self._partitioner.split_lines(lines, output.types)
             groups = partitioned.groups()
-            if self._format == "csv":
-                self._csv_columns = column_names([partitioned.lines], self._csv_columns)
+            if FORMATS[self._format].has_header:
+                self._header = column_names([partitioned.lines], self._header)
 
         def write_group(name: str, final: str, partition: str) -> None:
-            write(name, final, groups[partition], self._csv_columns)
+            write(name, final, groups[partition], self._header)
 
         self._write_files(output.id, list(groups), write_group)
 
@@ -227,7 +229,7 @@ class RecordFolder:
             from palm.connectors.files.sink.kept_schema import match_kept_schema  # imports pyarrow
 
             match_kept_schema(self._location, self._scratch, staged, kept, self._published_files)
-        elif self._format == "csv" and staged and kept:
+        elif FORMATS[self._format].has_header and staged and kept:
             with suppress(AllArchived):  # readers cannot get their rows either
                 self._compare_headers(staged, kept)
 

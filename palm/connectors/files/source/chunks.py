@@ -5,20 +5,15 @@ Ordinary and direct jobs share this module, so that both send the same chunks.
 
 from __future__ import annotations
 
-import csv
-import io
-from itertools import chain
 from typing import Any, Mapping, NamedTuple, Sequence
 
-import msgspec
-
 from palm.connectors.files.formats.csv_rows import CsvRows
+from palm.connectors.files.formats.format_table import FORMATS
+from palm.connectors.files.formats.interfaces import Reader
 from palm.connectors.files.formats.parquet import ParquetRows, import_pyarrow
-from palm.connectors.files.formats.readers import Reader
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.core.text.printable import encodable
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.row_values import as_text
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import ColumnType, type_of_values
 from palm.payloads.table_codec import encode_table
@@ -35,9 +30,6 @@ WIDE_CHUNK_FACTOR = 4
 A chunk has a fixed cost for each column, which would otherwise be a seventh of such a job. A narrow table would gain
 little, and its result is often many times its size, as when texts get vectors.
 """
-
-ROW_FORMATS = ("csv", "jsonl", "parquet")
-"""The formats whose records have columns."""
 
 _RecordsByLine = dict[int, bytes | Unreadable]
 
@@ -57,12 +49,12 @@ class TableChunk(NamedTuple):
 
 
 def sends_tables(format: Format, types: JobTypes) -> bool:
-    return format in ROW_FORMATS and types.takes_tables()
+    return FORMATS[format].has_rows and types.takes_tables()
 
 
 def chunk_rows(options: ReadOptions, format: Format, types: JobTypes) -> int | None:
     """Return the most records in a message, or None if each record is a message of its own."""
-    if format == "whole":
+    if FORMATS[format].is_whole:
         return None
     if options.chunk:
         return options.chunk
@@ -93,9 +85,9 @@ def file_and_failures(
         return list(failures)
     if isinstance(reader, ParquetRows):  # which can hold the rows that JSON cannot
         return [parquet_file_of(reader.last_rows(len(records)), constants)]
-    if format == "csv":
-        return [_csv_file_of(readable), *failures]
-    return [b"\n".join([*readable, b""]), *failures]
+    join = FORMATS[format].join
+    assert join is not None, "the chunks of this format are made from records"
+    return [join(readable), *failures]
 
 
 def parquet_file_of(table: Any, constants: Mapping[str, Any]) -> bytes:
@@ -103,17 +95,6 @@ def parquet_file_of(table: Any, constants: Mapping[str, Any]) -> bytes:
     from palm.connectors.files.source.table_chunks import as_parquet_file, with_constants  # imports pyarrow
 
     return as_parquet_file(with_constants(table, constants))
-
-
-def _csv_file_of(records: Sequence[bytes]) -> bytes:
-    rows = [msgspec.json.decode(record) for record in records]
-    header = list(dict.fromkeys(chain.from_iterable(rows)))
-    text = io.StringIO()
-    writer = csv.writer(text)
-    writer.writerow(header)
-    for row in rows:
-        writer.writerow([as_text(row.get(name)) for name in header])
-    return text.getvalue().encode()
 
 
 # -- chunks as tables -------------------------------------------------------------------------------------------------

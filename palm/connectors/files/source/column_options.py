@@ -6,7 +6,7 @@ import logging
 from typing import Sequence
 
 from palm.connectors.files.formats.folder_cells import cells_in
-from palm.connectors.files.formats.readers import format_of
+from palm.connectors.files.formats.format_table import format_of
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.storage.locations import FileInfo, split_compression
 from palm.errors import BadRequest

@@ -13,8 +13,10 @@ from typing import Any, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from palm.connectors.files.formats.format_table import FORMATS
+from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
-from palm.connectors.files.formats.readers import Reader, open_reader, read_records
+from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.frame_checks import FrameChecks
@@ -138,14 +140,14 @@ class FileSource:
         for _ in range(BATCH_FILES):
             if self._current.is_at_end and not self._open_next():
                 break
-            is_whole = self._format == "whole"
+            is_whole = FORMATS[self._format].is_whole
             if payloads and is_whole != bool(ids):
                 break
             if chunk_rows := chunks.chunk_rows(self._options, self._format, self._types):
                 if payloads:
                     break
                 return self._next_chunk(chunk_rows)
-            if self._format in chunks.ROW_FORMATS:
+            if FORMATS[self._format].has_rows:
                 self._types.warn_of_rows_as_text()
             records, size = (
                 self._read_records(2, 1 << 62)
@@ -259,7 +261,7 @@ class FileSource:
         self._prepare_file(self._next_file - 1)
         fields = self._hinted_fields if use_hints else dict
         self._reader, self._format = open_reader(
-            self._location, file.name, self._options, self._types, fields, self._stack
+            OpenRequest(self._location, file.name, self._options, self._types, fields, self._stack)
         )
         self._checks = FrameChecks(
             self._location.url, self._reader, self._options, self._types, self._partitions.text_columns
@@ -352,7 +354,7 @@ class FileSource:
                 f"the first {saved.records} records of {self._location.root}{saved.file} have changed since the job "
                 f"read them: restore the file, and the options with which it was read"
             )
-        if self._format == "whole" and saved.records:
+        if FORMATS[self._format].is_whole and saved.records:
             self._current.is_at_end = True
 
     def _skip_to(self, saved: Position) -> bool:

@@ -6,9 +6,9 @@ from functools import cached_property
 from typing import Any, Iterable
 
 from palm.connectors.files.formats.csv_rows import CsvRows
+from palm.connectors.files.formats.interfaces import Reader
 from palm.connectors.files.formats.pandas_index import PandasNotes, has_unnamed_ids
 from palm.connectors.files.formats.parquet import import_pyarrow
-from palm.connectors.files.formats.readers import Reader
 from palm.connectors.files.read_options import ReadOptions
 from palm.connectors.files.source.csv_numbers import PANDAS_NULLS, has_leading_zeros, suggest_type
 from palm.core.text.printable import encodable

@@ -10,6 +10,7 @@ import msgspec
 
 from palm.connectors.files.formats.csv_cells import OMITTED, CellParser
 from palm.connectors.files.formats.folder_cells import cells_in
+from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field, type_of_hint
@@ -37,14 +38,15 @@ class Partitions:
         self, name: str, format: Format, options: ReadOptions, hinted_fields: Callable[[], Mapping[str, Field]]
     ) -> dict[str, Any]:
         """Return the value of each partition column for one file. Only formats with rows have any."""
-        if format in ("lines", "whole"):
+        if not FORMATS[format].has_rows:
             return {}
         columns: dict[str, Any] = {}
         for column, cell in cells_in(name).items():
             if options.select and column not in options.select:
                 continue
             # An incremental job keeps a column's type even if a later folder does not fit. "007" must not become 7.
-            is_text = format == "csv" or column in self.text_columns or not _INTEGER.fullmatch(cell or "0")
+            is_integer = column not in self.text_columns and _INTEGER.fullmatch(cell or "0")
+            is_text = FORMATS[format].has_text_cells or not is_integer
             field = Field("string" if is_text else "int64", True)
             if column in options.types:
                 field = Field(type_of_hint(options.types[column]), True)

@@ -1,0 +1,122 @@
+"""Reads and writes the formats that have a record on each line: plain text and JSON Lines."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+from collections import deque
+from itertools import islice, repeat
+from typing import Any, BinaryIO, Sequence
+
+import msgspec
+
+from palm.connectors.files.formats.block import Block
+from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reader
+from palm.connectors.files.formats.text import BLANK, SAMPLE_BYTES, TextFile
+from palm.connectors.files.storage.locations import Location
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.errors import BadRequest
+from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import with_base64
+
+_JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
+"""Matches a line that begins a multi-line JSON value."""
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+def open_lines(request: OpenRequest) -> Reader:
+    return _Lines(_open_at_first_record(request), is_json=False)
+
+
+def open_json_lines(request: OpenRequest) -> Reader:
+    text = _open_at_first_record(request)
+    if _JSON_DOCUMENT.match(text.sample):
+        raise BadRequest(
+            "it has one JSON value on several lines, but JSON Lines has one value on each line: "
+            "convert it with `jq -c '.[]'`, or send it as one message with format='whole'"
+        )
+    # The file has bytes in base64, which pydantic would take for text.
+    fields = request.types.payload() or {}
+    request.types.add_source({name: with_base64(fields[name].type) for name in fields} or None)
+    return _Lines(text, is_json=True)
+
+
+def write_lines(file: BinaryIO, content: Content) -> None:
+    if content.open_existing is not None:
+        with content.open_existing() as existing:
+            shutil.copyfileobj(existing, file)
+    for lines in content.read_batches():
+        file.write(lines)
+
+
+def join_lines(records: Sequence[bytes]) -> bytes:
+    return b"\n".join([*records, b""])
+
+
+def open_text(request: OpenRequest, *, any_newline: bool) -> TextFile:
+    file = request.stack.enter_context(request.location.open_for_reading(request.name))
+    file, head = _with_sample(request.location, request.name, file)
+    return TextFile(request.name, file, head, request.options.encoding, any_newline=any_newline)
+
+
+def _open_at_first_record(request: OpenRequest) -> TextFile:
+    text = open_text(request, any_newline=False)
+    deque(islice(text, request.options.skip_lines), maxlen=0)
+    return text
+
+
+def _with_sample(location: Location, name: str, file: Any) -> tuple[BinaryIO, bytes]:
+    """Return a file that is still at its start, and its first bytes. Some decompressors cannot seek backwards."""
+    if location.has_buckets and name not in location.downloaded:  # a second handle would download up to 50 MiB again
+        buffered = io.BufferedReader(file, SAMPLE_BYTES)
+        return buffered, buffered.peek()
+    with location.open_for_reading(name) as second_handle:
+        return file, second_handle.read(SAMPLE_BYTES)
+
+
+class _Lines:
+    """Reads each line that is not blank as a record."""
+
+    def __init__(self, text: TextFile, *, is_json: bool) -> None:
+        self.text = text
+        self.tell, self.seek = text.tell, text.seek
+        self._is_json = is_json
+
+    def read(self, count: int, size_bytes: int) -> Block:
+        while lines := self.text.read_lines(count, size_bytes):
+            numbers = self.text.last_line_numbers(len(lines))
+            if payloads := self._encode_plainly(lines):
+                return Block(numbers, payloads)
+            if records := self._encode_carefully(numbers, lines):
+                return Block.of(records)
+        return Block.of({})
+
+    def _encode_plainly(self, lines: list[str]) -> list[bytes]:
+        """Return the payloads, or nothing unless every line is a valid record."""
+        text = "".join(lines)
+        has_mixed_endings = "\r" in text and not text.count("\r") == text.count("\r\n") == text.count("\n")
+        if has_mixed_endings or "\ufeff" in text or len(text) > MAX_PAYLOAD_BYTES:
+            return []
+        try:
+            payloads = text.encode().splitlines()
+            if self._is_json:
+                deque(map(_check_json, payloads), maxlen=0)  # also fails for a blank line
+        except (ValueError, RecursionError):
+            return []
+        has_text = self._is_json or all(map(str.strip, lines, repeat(BLANK)))
+        return payloads if has_text and len(payloads) == len(lines) else []
+
+    def _encode_carefully(self, numbers: range, lines: list[str]) -> dict[int, bytes | Unreadable]:
+        records = dict[int, bytes | Unreadable]()
+        for number, line in zip(numbers, lines, strict=True):
+            if len(line) > MAX_PAYLOAD_BYTES:
+                records[number] = self.text.unreadable(number, line)
+            elif (line := line.lstrip("\ufeff")).strip(BLANK):
+                try:
+                    records[number] = payload = line.rstrip("\r\n").encode()
+                    if self._is_json:
+                        _check_json(payload)
+                except (ValueError, RecursionError) as error:
+                    records[number] = self.text.unreadable(number, line, str(error))
+        return records

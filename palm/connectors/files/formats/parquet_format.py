@@ -1,0 +1,54 @@
+"""Opens Parquet files, and writes a single one from JSON rows. `parquet_writer.py` has the schema of a folder."""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+from typing import Any, BinaryIO, Iterator
+
+from palm.connectors.files.formats.csv_writer import NewColumn, Rows
+from palm.connectors.files.formats.interfaces import Content, OpenRequest, Reader
+from palm.connectors.files.formats.line_batches import decode_typed_rows
+from palm.connectors.files.formats.parquet import ParquetRows, read_parquet
+from palm.connectors.files.storage.column_file import open_columns
+from palm.connectors.files.storage.read_ahead import small_file_bytes
+from palm.payloads.column_types import ColumnType
+
+_SAMPLE_BATCHES = 8
+"""The number of batches from which the schema of a Parquet file is guessed."""
+
+
+def open_parquet(request: OpenRequest) -> Reader:
+    location, name, options, stack = request.location, request.name, request.options, request.stack
+    columns = open_columns(location, name, small_file_bytes(selects_columns=bool(options.select)))
+    file = stack.enter_context(columns) if columns else stack.enter_context(location.open_for_reading(name))
+    parquet = ParquetRows(name, file, request.types, options.chunk, options.select)
+    request.types.add_source(None if options.chunk else parquet.types)
+    return parquet
+
+
+def write_parquet_rows(file: BinaryIO, content: Content) -> None:
+    from palm.connectors.files.formats.arrow_lines import parse_lines  # imports pyarrow
+    from palm.connectors.files.formats.parquet_writer import choose_schema, table_of, write_tables
+
+    types = content.types
+
+    def existing_batches() -> Iterator[tuple[Rows, ColumnType]]:
+        if content.open_existing is not None:
+            with content.open_existing() as existing:
+                yield from read_parquet(existing, types)
+
+    def tables() -> Iterator[Any]:
+        for rows, existing_types in existing_batches():
+            yield table_of(schema, rows, existing_types)
+        for number, lines in enumerate(content.read_batches()):
+            if (table := parse_lines(lines, schema, types)) is not None:
+                yield table
+            elif content.may_restart and number >= _SAMPLE_BATCHES:
+                raise NewColumn
+            else:
+                yield table_of(schema, decode_typed_rows(lines, types), types)
+
+    batches = ((decode_typed_rows(lines, types), types) for lines in content.read_batches())
+    surveyed = islice(batches, _SAMPLE_BATCHES if content.may_restart else None)
+    schema = choose_schema(chain(existing_batches(), surveyed), dicts=content.dicts)
+    write_tables(file, schema, tables())
