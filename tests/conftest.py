@@ -28,6 +28,7 @@ from tests.support import few_examples, hypothesis_profiles, rare_states, select
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
     pgbouncer_url,
+    pgpool_url,
     postgres_server,
     postgres_url,
     redis_url,

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from typing import Any, Callable, Sequence, TypeVar
+from typing import Any, Callable, ContextManager, Sequence, TypeVar
 
 from palm.core.backoff import Backoff
 from palm.errors import ConnectorError, JobTakenOver, JournalError
+from palm.journal.stalls import Label, LabelledWriter, job_label
 from palm.messaging.core import ClientCore
 from palm.named_jobs.job_threads import JobThreads
-from palm.ports.journal import Row, Statement, Transaction, journal_timeout
+from palm.ports.journal import Journal, Row, Statement, Transaction, journal_timeout
 
 Value = TypeVar("Value")
 
@@ -40,6 +41,10 @@ class JobJournal:
         """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
         self.owner = ""
         """The fencing token of this run's claim."""
+        self.labelled: Journal = core.journal
+        """The journal without retries and checks, for the job's sources and sinks."""
+        if core.journal.dialect == "postgresql":
+            self.labelled = _LabelledJournal(core.journal, job_label(core.namespace, job_name))
         self._core = core
         self._job_name = job_name
         self._threads = threads
@@ -70,7 +75,7 @@ class JobJournal:
             retries = self._seen_retries
             with (
                 journal_timeout(self._core.timeout or JOURNAL_RETRY_S),
-                self._core.journal.transaction(read_only=read_only) as tx,
+                self.labelled.transaction(read_only=read_only) as tx,
             ):
                 self._check_history(tx, commits, retries)
                 return work(tx)
@@ -137,6 +142,24 @@ class JobJournal:
                 "it can in a failover or a restore"
             )
         self._seen_retries = stored_retries
+
+
+class _LabelledJournal:
+    """Implements `Journal`, with a `LabelledWriter` for the write transactions."""
+
+    def __init__(self, journal: Journal, label: Label) -> None:
+        self.url = journal.url
+        self.dialect = journal.dialect
+        self.failures = journal.failures
+        self.now = journal.now
+        self.read = journal.read
+        self.subscribe = journal.subscribe
+        self.close = journal.close
+        self._journal = journal
+        self._writer = LabelledWriter(journal, label, takes_over=True)
+
+    def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
+        return self._journal.transaction(read_only=True) if read_only else self._writer.transaction()
 
 
 class SeparateQueries:

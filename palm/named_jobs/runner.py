@@ -42,7 +42,6 @@ from palm.named_jobs.run_state import OpenChunk
 from palm.named_jobs.sender import JobClient, SendOptions, send_all
 from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.shared_state import SharedState
-from palm.named_jobs.stalled_commits import end_stalled_commit
 from palm.named_jobs.standby import Standby
 from palm.named_jobs.status import forget_status
 from palm.named_jobs.stored_records import RecordKind
@@ -147,8 +146,6 @@ class NamedJobRunner:
             if standby is not None and (last_commit := standby.wait(owner, may_reopen=self._is_incremental)) is None:
                 has_waited = True
                 continue
-            if job is not None or standby is not None:
-                end_stalled_commit(core.journal, core.namespace, self._spec.name)
             owner = os.urandom(8).hex()
             if (claim := shared.journal.transact(partial(self._claim, shared, owner, last_commit))) is None:
                 continue
@@ -294,7 +291,7 @@ class NamedJobRunner:
     # -- running the job ----------------------------------------------------------------------------------------------
 
     def _run_threads(self, shared: SharedState, claim: Claim) -> JobInfo:
-        job, journal, sinks = claim.job, self._core.journal, self._spec.sinks
+        job, journal, sinks = claim.job, shared.journal.labelled, self._spec.sinks
         journal_sinks = {i: sink for i, sink in enumerate(sinks) if isinstance(sink, Connector) and sink.is_in(journal)}
         claim.journal_sinks, claim.external_sinks = (
             list(journal_sinks.values()),

@@ -9,6 +9,7 @@ from typing import Any, Collection, Iterator, Mapping, Sequence
 from zlib import crc32
 
 from palm.errors import JobCancelled, PalmError
+from palm.journal.stalls import LabelledWriter
 from palm.ports.journal import Dialect, Journal, Row, Statement, Transaction
 from palm.tasks.notices import DUE, FINISHED_CHANNEL, READY, lane_tag, work_channel
 from palm.tasks.queries import Queries, Result, query
@@ -197,8 +198,10 @@ class TaskTransaction:
 
 
 @contextmanager
-def task_transaction(journal: Journal, namespace: str) -> Iterator[TaskTransaction]:
-    with journal.transaction() as tx:
+def task_transaction(
+    journal: Journal, namespace: str, writer: LabelledWriter | None = None
+) -> Iterator[TaskTransaction]:
+    with (writer or journal).transaction() as tx:
         tasks = TaskTransaction(tx, journal.dialect, namespace)
         tasks.prefer_indexes()
         yield tasks

@@ -1,4 +1,4 @@
-"""Fixtures for real PostgreSQL, PgBouncer, Redis and Kafka servers on free loopback ports.
+"""Fixtures for real PostgreSQL, PgBouncer, Pgpool-II, Redis and Kafka servers on free loopback ports.
 
 PostgreSQL is slow to start, so all test processes of a run share one server. The first test that needs it starts it,
 and it stops when pytest exits. A test is skipped if its server is not installed, except in CI.
@@ -82,6 +82,40 @@ def pgbouncer(postgres_url: str, *settings: str) -> Iterator[str]:
     )
     with _running([*_as_postgres(folder), program, "ini"], folder, "process up"):
         yield postgres_url.replace(f":{direct}/", f":{port}/")
+
+
+@pytest.fixture
+def pgpool_url(postgres_url: str) -> Iterator[str]:
+    """The URL of the database `postgres_url` behind Pgpool-II. The test fails if Pgpool-II starts a failover."""
+    program = require("pgpool")
+    (port, admin_port), direct = free_ports(2), urlsplit(postgres_url).port
+    folder = Path(tempfile.mkdtemp(prefix="palm-pgpool-", dir="/tmp"))
+    (folder / "admins").touch()
+    (folder / "conf").write_text(
+        f"""
+        backend_clustering_mode = 'streaming_replication'
+        backend_hostname0 = '127.0.0.1'
+        backend_port0 = {direct}
+        sr_check_user = 'palm'
+        listen_addresses = '127.0.0.1'
+        port = {port}
+        num_init_children = 12
+        pool_passwd = ''
+        pcp_listen_addresses = ''
+        pcp_port = {admin_port}
+        pid_file_name = '{folder}/pid'
+        logdir = '{folder}'
+        socket_dir = '{folder}'
+        pcp_socket_dir = '{folder}'
+        """
+    )
+    command = [program, "--dont-detach", "-f", str(folder / "conf"), "-F", str(folder / "admins")]
+    with _running(command, folder, "successfully started"):
+        yield postgres_url.replace(f":{direct}/", f":{port}/")
+        log = (folder / "log").read_text()
+        # If it were killed, it would leave its shared memory and semaphores behind.
+        subprocess.run([*command, "--mode=immediate", "stop"], capture_output=True, timeout=START_S)
+    assert "degenerat" not in log, log
 
 
 @pytest.fixture

@@ -48,6 +48,7 @@ TOOLS = {
     "nginx": Tool(("nginx",), "apt-get install nginx-light"),
     "node": Tool(("node",), "apt-get install nodejs"),
     "pgbouncer": Tool(("pgbouncer",), "apt-get install pgbouncer"),
+    "pgpool": Tool(("pgpool",), "apt-get install pgpool2"),
     "postgres": Tool(("initdb",), "apt-get install postgresql"),
     "prometheus": Tool(("promtool", "prometheus"), "apt-get install prometheus"),
     "redis": Tool(("redis-server",), "apt-get install redis-server"),

@@ -13,7 +13,7 @@ from palm.errors import BadRequest, ConnectorError, JournalError
 from palm.journal.pool import Connection
 from palm.journal.sqlite import LOCK_TIMEOUT_S, SqliteConnection, SqliteDatabase
 from palm.journal.urls import database_at
-from palm.ports.journal import Dialect, Transaction
+from palm.ports.journal import Dialect, Row, Statement, Transaction
 
 MAX_POSTGRES_NAME_BYTES = 63
 
@@ -52,11 +52,11 @@ class UserDatabase:
         return other
 
     @contextmanager
-    def transaction(self) -> Iterator[Transaction]:
+    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
         """Open a transaction. Errors in the user's database are raised as JournalError, because this class uses the
         same database adapters as the journal.
         """
-        connection = self._begin()
+        connection = self._begin(read_only or self._read_only)
         try:
             yield connection
             connection.commit()
@@ -67,25 +67,30 @@ class UserDatabase:
                 self.close()
             raise
 
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]:
+        """Return the rows of each query, in one round trip."""
+        with self.transaction() as tx:
+            return tx.commit_batch(queries)
+
     def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
         self._connection = None
 
-    def _begin(self) -> Connection:
+    def _begin(self, read_only: bool) -> Connection:
         if self._connection is not None:
             with suppress(JournalError):  # the server may have closed an idle connection
-                return self._begin_on(self._connection)
+                return self._begin_on(self._connection, read_only)
             self.close()
         self._connection = self._connect()
-        return self._begin_on(self._connection)
+        return self._begin_on(self._connection, read_only)
 
-    def _begin_on(self, connection: Connection) -> Connection:
+    def _begin_on(self, connection: Connection, read_only: bool) -> Connection:
         if self._read_only and self.dialect == "sqlite":
             # Skip `PRAGMA query_only`, which would forbid temporary tables. The file is already opened read-only.
             connection.execute("BEGIN")
         else:
-            connection.begin(self._read_only)
+            connection.begin(read_only)
         return connection
 
     def _connect(self) -> Connection:

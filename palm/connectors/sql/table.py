@@ -6,7 +6,7 @@ A write reads the table's columns (`table_schema`), converts the results (`table
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import repeat
 from typing import Any, Callable, Iterator, Sequence
@@ -18,6 +18,7 @@ from palm.connectors.sql.stored_keys import StoredKeys
 from palm.connectors.sql.table_rows import TableRows
 from palm.connectors.sql.table_schema import ID_COLUMN, TableSchema
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
+from palm.journal.stalls import LabelledWriter, table_label
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.isolation import SentRows, suspect_of, trace_deferred_violation
 from palm.named_jobs.job_journal import CommitsLost
@@ -65,6 +66,9 @@ class Table(Connector):
     _sent_rows: SentRows | None = None
     """The last write to PostgreSQL, which `trace_deferred_violation` repeats."""
 
+    _writer: LabelledWriter | None = None
+    """Opens the transactions in the database `url`, once the job is known."""
+
     def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
         if not isinstance(name, str) or not name or "\0" in name or "://" in name:
             raise BadRequest("the first argument of Table must be a table's name; pass the database as url=")
@@ -96,17 +100,21 @@ class Table(Connector):
         """Internal: remember the job. With `key`, find the columns that a new row needs."""
         if self._database is not None:
             self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
+            self._writer = LabelledWriter(self._database, table_label(job.name, self._name), takes_over=True)
         self._dialect = (self._database or job.journal).dialect
         self._job = job
         for name in self._name.split(".", 1):
             if (problem := name_problem(name, self._dialect)) and not _has_begun(job):
                 raise BadRequest(f"the name {problem}: shorten it")
         if self._key:
-            transaction = self._database.transaction() if self._database else job.journal.transaction(read_only=True)
+            transaction = self._writer.transaction() if self._writer else job.journal.transaction(read_only=True)
             with self._translating_errors(), transaction as tx:
                 columns = TableSchema(tx, self._name, self._dialect).columns.values()
             required = {column.name.lower() for column in columns if column.is_required} - {ID_COLUMN}
             self.needs_earlier = partial(_lacks_any, required) if required else None
+        elif self._writer is not None and not self.is_in(job.journal):
+            with suppress(JournalError):  # the first write tries again, and has more time to retry
+                self._writer.clear_stalls()
 
     def close(self) -> None:
         """Internal: close the database connection."""
@@ -125,8 +133,8 @@ class Table(Connector):
 
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
-        assert self._database is not None and self._job is not None, "write_in writes to the journal's database"
-        with self._translating_errors(), self._tracing_violations(self._database), self._database.transaction() as tx:
+        assert self._writer is not None and self._job is not None, "write_in writes to the journal's database"
+        with self._translating_errors(), self._tracing_violations(self._writer), self._writer.transaction() as tx:
             order = self._insert(tx, output, journal_tx=None)
             # The rows are locked now, so a process that takes the job over after this check writes after this one.
             if self._job.check_owner is not None:
@@ -155,13 +163,13 @@ class Table(Connector):
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
 
     @contextmanager
-    def _tracing_violations(self, database: UserDatabase) -> Iterator[None]:
+    def _tracing_violations(self, writer: LabelledWriter) -> Iterator[None]:
         try:
             yield
         except JournalError as error:
             has_several_rows = self._sent_rows is not None and len(self._sent_rows.statements) > 1
             if error.reason == "data" and has_several_rows and suspect_of(error) is None:
-                with database.transaction() as tx:
+                with writer.transaction() as tx:
                     trace_deferred_violation(tx, [self], error)
             raise
 

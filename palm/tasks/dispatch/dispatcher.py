@@ -35,16 +35,17 @@ import logging
 import time
 from collections import Counter, deque
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from math import inf
 from typing import Callable, Iterator, Mapping, Sequence, TypeVar
 
-from palm.errors import PalmError
+from palm.errors import JournalError, PalmError
 from palm.journal.connection_limits import advice_for, reached_limit
+from palm.journal.stalls import DeadDispatchers, LabelledWriter, dispatcher_label
 from palm.journal.subscriptions import pause_listeners
 from palm.messaging.core import ClientCore
-from palm.ports.journal import journal_timeout
+from palm.ports.journal import Row, journal_timeout
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.options import options_of
@@ -63,12 +64,11 @@ from palm.tasks.dispatch.ready_lanes import ReadyLanes
 from palm.tasks.dispatch.receipts import announce_returned, fire_notice, send_receipt
 from palm.tasks.dispatch.remote_runner import Plan, RemoteRunner
 from palm.tasks.dispatch.settler import Settler
-from palm.tasks.dispatch.stalled_sessions import end_stalled_sessions, has_stalled_session, label_session
 from palm.tasks.dispatch.sweep_timer import SweepTimer
 from palm.tasks.dispatch.timers import DueTimer
 from palm.tasks.dispatch.watchdog import Watchdog
 from palm.tasks.django_tasks import DjangoTasks
-from palm.tasks.queries import Queries, together
+from palm.tasks.queries import Queries, query, together
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S, Lane
 from palm.tasks.roster import HEARTBEAT_INTERVAL_S, Roster
 from palm.tasks.schedules import correct_schedules
@@ -199,10 +199,18 @@ class Dispatcher:
         self.is_busy = bool(self._held.ids)
         self._watchdog.on_error(error)
 
+    @cached_property
+    def _writer(self) -> LabelledWriter:  # lazy, because only the dispatcher's thread may open the journal
+        return LabelledWriter(self._core.journal, dispatcher_label(self._core.namespace, self._id), takes_over=False)
+
+    @cached_property
+    def _dead_dispatchers(self) -> DeadDispatchers:
+        return DeadDispatchers(self._core.journal, self._core.namespace)
+
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
-        with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
-            label_session(tx, self._id)
+        core = self._core
+        with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(core.journal, core.namespace, self._writer) as tx:
             yield tx
         # Take the transaction's own notices directly. Reminders are not sent through the database at all.
         self._own_notices.extend(text for server, text in tx.notices if server == self._server)
@@ -544,10 +552,10 @@ class Dispatcher:
             beat = self._roster.beat(
                 tx, self._instance.functions, self._placement.claimable, self._local.failing, missing
             )
-            reads: list[Queries[object]] = [has_stalled_session(tx), self._sweep_timer.on_heartbeat(tx)]
+            reads: list[Queries[object]] = [self._suspect_sessions(tx), self._sweep_timer.on_heartbeat(tx)]
             if self._django:
                 reads.append(self._django.declarations.read(tx))
-            was_listed, is_running, has_stalled, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
+            was_listed, is_running, sessions, *_ = tx.run(together(beat, self._claims.held(tx), *reads))
             if not was_listed:  # if this dispatcher was taken for dead, a takeover may be in progress
                 is_running = tx.run(self._claims.held(tx, locks=True))
             unknown = is_running.keys() - self._held.ids
@@ -568,14 +576,18 @@ class Dispatcher:
         # A dispatcher that has stopped holds its claims until it exits, and the heartbeat after that removes it.
         next_exit_s = max(MIN_WAIT_S, self._roster.next_exit_at - time.time())
         self._heartbeat_at = min(began_at + HEARTBEAT_INTERVAL_S, time.monotonic() + next_exit_s)
-        if has_stalled:
-            with journal_timeout(JOURNAL_TIMEOUT_S):
-                end_stalled_sessions(self._core.journal, self._core.namespace, self._roster.others)
+        with suppress(JournalError), journal_timeout(JOURNAL_TIMEOUT_S):  # the next heartbeat tries again
+            self._dead_dispatchers.check(sessions, alive=self._roster.others)
         if dead or unknown:  # their tasks must be taken over, or found again
             self._sweep_timer.request_full_sweep()
         self._core.world.submit(partial(self._remote.on_roster, self._placement.all_dispatchers()))
         # A Django worker that this journal does not list runs the tasks of another database.
         self._placement.has_helpers = not self._django and self._call_on_io_thread(self._remote.has_helpers)
+
+    def _suspect_sessions(self, tx: TaskTransaction) -> Queries[list[Row]]:
+        if tx.dialect != "postgresql":
+            return []
+        return (yield from query(*self._dead_dispatchers.suspects_query()))
 
     def _registered(self) -> set[str] | None:
         """Return the ids of the instances in the registry, or None if it is unavailable."""

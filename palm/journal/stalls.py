@@ -1,0 +1,273 @@
+"""Ends the PostgreSQL sessions that a frozen or disconnected process of PALM has left in the middle of a request.
+
+The server's idle timeout does not run between the statements of a pipeline, so such a session would keep its locks. It
+is *stalled* once it has waited `MAX_SILENCE_S` for its next statement.
+
+A session's id does not tell whose it is, because poolers share sessions. Each write transaction of a job, a table or a
+dispatcher therefore has a *label*: a shared advisory lock, which blocks nobody and which every role sees in `pg_locks`.
+A process looks only for the labels of work that it takes over, from another process or from its own lost connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import contextmanager
+from typing import ContextManager, Iterable, Iterator, NamedTuple, Protocol, Sequence
+from zlib import crc32
+
+from palm.errors import JournalError
+from palm.ports.journal import TIMEOUT_S, Dialect, Row, Statement, Transaction
+
+MAX_SILENCE_S = 10.0
+"""The same as the idle timeout of a transaction."""
+
+POLL_INTERVAL_S = 0.25
+
+_SESSIONS = "pg_stat_activity AS session JOIN pg_locks USING (pid) WHERE datname = current_database()"
+_IS_LABEL = "locktype = 'advisory' AND objsubid = 2 AND mode = 'ShareLock'"
+_IS_HIDDEN = "session.state IS NULL"  # from a role that lacks the privileges of the session's login role
+# A COPY looks silent even while its rows arrive, and PALM sends none.
+_IS_IN_REQUEST = "session.state = 'active' AND wait_event = 'ClientRead' AND query !~* '^[[:space:]]*copy'"
+_SILENCE_S = f"CASE WHEN {_IS_IN_REQUEST} THEN CAST(extract(epoch FROM now() - state_change) AS FLOAT) END"
+"""How long a session has waited for the rest of a request, or NULL. Each statement renews `state_change`."""
+
+log = logging.getLogger("palm.journal")
+
+
+class Database(Protocol):
+    """A journal, or the database of a `Table`."""
+
+    @property
+    def url(self) -> str: ...
+
+    @property
+    def dialect(self) -> Dialect: ...
+
+    def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]: ...
+    def read(self, queries: Sequence[Statement]) -> list[list[Row]]: ...
+
+
+class Label(NamedTuple):
+    """The `keys` of an advisory lock, the work's name for the log, and the queries that find its sessions."""
+
+    keys: tuple[int, int]
+    subject: str
+    searches: Sequence[Statement]
+
+
+def job_label(namespace: str, name: str) -> Label:
+    keys = _key("job", namespace), _key("job", name)
+    # Releases up to 0.9.0 set no label. A row's `xmax` is the transaction that is updating it. But it can also be one
+    # that only references the row, or the id of a group of transactions. The table's lock rules those out.
+    updates_job = (
+        f"({_IS_IN_REQUEST} OR {_IS_HIDDEN}) AND mode = 'RowExclusiveLock' AND EXISTS (SELECT 1 FROM palm_jobs AS job "
+        "WHERE namespace = ? AND name = ? AND job.xmax = backend_xid AND job.tableoid = relation)"
+    )
+    # A URL can give their sessions another name, but they always have one, and read the job before they commit.
+    is_palms = (
+        "application_name = 'palm' OR application_name <> '' "
+        "AND (pid, relation) IN (SELECT pid, relation FROM pg_locks WHERE mode = 'AccessShareLock')"
+    )
+    unlabelled = _search(updates_job, [namespace, name], may_end=is_palms)
+    return Label(keys, f"the job {name!r}", [_search(_has_label(keys)), unlabelled])
+
+
+def table_label(job_name: str, table: str) -> Label:
+    keys = _key("table", table), _key("job", job_name)
+    # A writer without this label may be an owner with release 0.9.0, but also another job, so it is only reported.
+    writes_table = (
+        f"{_IS_IN_REQUEST} AND application_name = current_setting('application_name') AND mode = 'RowExclusiveLock' "
+        "AND relation IN (SELECT oid FROM pg_class WHERE relname = ?)"
+    )
+    unlabelled = _search(writes_table, [table.split(".", 1)[-1]], may_end="false")
+    return Label(keys, f"the table {table!r}", [_search(_has_label(keys)), unlabelled])
+
+
+def dispatcher_label(namespace: str, dispatcher: str) -> Label:
+    keys = _key("dispatcher", namespace), _key("dispatcher", dispatcher)  # the same as in release 0.9.0
+    # Heartbeats need not wait for an idle session, which the server's timeout ends.
+    may_stall = f"{_has_label(keys)} AND (session.state = 'active' OR {_IS_HIDDEN})"
+    return Label(keys, "this worker's tasks", [_search(may_stall)])
+
+
+class LabelledWriter:
+    """Opens write transactions with a label. Any thread may use it, and on SQLite it adds nothing.
+
+    After a lost connection, and at first if it `takes_over`, it waits for the open transactions with that label, and
+    ends those that stall. It could not do so later, while its own statement is waiting for their locks.
+    """
+
+    def __init__(self, database: Database, label: Label, *, takes_over: bool) -> None:
+        self._database = database
+        self._label = label
+        self._interruptions = int(takes_over)
+        self._handled_interruptions = 0
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        self.clear_stalls()
+        try:
+            with self._database.transaction() as tx:
+                if self._database.dialect == "postgresql":
+                    tx.defer("SELECT pg_try_advisory_xact_lock_shared(?, ?)", self._label.keys)
+                yield tx
+        except JournalError as error:
+            if error.reason == "unavailable":
+                self._interruptions += 1
+            raise
+
+    def clear_stalls(self) -> None:
+        """Wait for the open transactions now, if the next transaction would have to."""
+        interruptions = self._interruptions  # another thread may lose its connection during the wait
+        if interruptions != self._handled_interruptions and self._database.dialect == "postgresql":
+            self._wait_for_open_transactions()
+            self._handled_interruptions = interruptions
+
+    def _wait_for_open_transactions(self) -> None:
+        """Later transactions are not awaited, because a live owner keeps beginning new ones until it is taken over."""
+        watch = _Watch(self._database, self._label.subject)
+        deadline = time.monotonic() + TIMEOUT_S.get()
+        awaited = watch.check(self._label.searches)
+        while awaited:
+            # Even a shorter timeout must leave a request the time to count as stalled.
+            if time.monotonic() >= deadline and not any(session.may_be_in_request for session in awaited):
+                return
+            time.sleep(POLL_INTERVAL_S)
+            transactions = {session.transaction for session in awaited}
+            awaited = [session for session in watch.check(self._label.searches) if session.transaction in transactions]
+
+
+class DeadDispatchers:
+    """Ends the stalled sessions of a namespace's dead dispatchers. It never waits, because claims skip locked tasks."""
+
+    def __init__(self, journal: Database, namespace: str) -> None:
+        self._watch = _Watch(journal, "the tasks of a dead worker")
+        self._namespace_key = _key("dispatcher", namespace)
+        self._last_suspects: set[str] = set()
+
+    def suspects_query(self) -> Statement:
+        """Return a query for the writers that may be stalled. Unlike `pg_locks`, it is cheap enough for a heartbeat."""
+        sql = (
+            f"SELECT CAST(backend_xid AS TEXT), {_IS_HIDDEN} FROM pg_stat_activity AS session WHERE datname = "
+            f"current_database() AND backend_xid IS NOT NULL AND ({_SILENCE_S} > ? OR {_IS_HIDDEN})"
+        )
+        return sql, [MAX_SILENCE_S]
+
+    def check(self, suspects: Sequence[Row], alive: Iterable[str]) -> None:
+        """Act on the rows of `suspects_query`. The dispatchers that are `alive` may only have a slow link."""
+        earlier, self._last_suspects = self._last_suspects, {xid for xid, _ in suspects}
+        if any(not is_hidden or xid in earlier for xid, is_hidden in suspects):
+            is_dead = "CAST(classid AS BIGINT) = ? AND CAST(objid AS BIGINT) <> ALL(CAST(? AS BIGINT[]))"
+            alive_keys = [_key("dispatcher", dispatcher) for dispatcher in alive]
+            self._watch.check([_search(f"{_IS_LABEL} AND {is_dead}", [self._namespace_key, alive_keys])])
+
+
+class _Session(NamedTuple):
+    """A row of `_search`. `transaction` is PostgreSQL's virtual transaction id, such as "3/17"."""
+
+    pid: int
+    transaction: str
+    role: str
+    may_end: bool
+    is_hidden: bool
+    silence_s: float | None
+
+    @property
+    def may_be_in_request(self) -> bool:
+        return self.is_hidden or self.silence_s is not None
+
+    @property
+    def is_stalled(self) -> bool:
+        return self.silence_s is not None and self.silence_s > MAX_SILENCE_S
+
+
+class _Watch:
+    """Follows transactions from one check to the next, to log once about each that it cannot end."""
+
+    def __init__(self, database: Database, subject: str) -> None:
+        self._database = database
+        self._subject = subject
+        self._seen_since: dict[str, float] = {}
+        self._reported: set[tuple[str, str]] = set()
+
+    def check(self, searches: Sequence[Statement]) -> list[_Session]:
+        """End the stalled sessions among those found, and return the ones that are worth another check."""
+        now = time.monotonic()
+        sessions = self._find(searches)
+        self._seen_since = {transaction: self._seen_since.get(transaction, now) for transaction in sessions}
+        self._reported = {(transaction, reason) for transaction, reason in self._reported if transaction in sessions}
+        return [session for session in sessions.values() if not self._settle(session, now)]
+
+    def _find(self, searches: Sequence[Statement]) -> dict[str, _Session]:
+        try:
+            results = self._database.read(searches)
+        except JournalError as error:
+            if error.reason == "unavailable" or error.statement_index is None:  # as for a refused login
+                raise
+            log.warning("cannot look for stalled sessions that lock %s: %s", self._subject, error)
+            return {}
+        sessions: dict[str, _Session] = {}
+        for rows in results:
+            for session in map(_Session._make, rows):
+                sessions.setdefault(session.transaction, session)
+        return sessions
+
+    def _settle(self, session: _Session, now: float) -> bool:
+        """End or report the session if that is due. Returns whether nothing more can be done about it."""
+        if session.is_stalled and session.may_end:
+            return self._end(session)
+        if session.is_stalled:
+            self._report(session, "it has stalled, but may belong to another job or program")
+            return True
+        if now - self._seen_since[session.transaction] <= MAX_SILENCE_S + POLL_INTERVAL_S:
+            return False
+        if session.is_hidden:
+            self._report(session, "this role lacks the right to see whether it has stalled (pg_read_all_stats)")
+            return True
+        if session.may_end:
+            self._report(session, "its transaction is still running")
+        return not session.may_end
+
+    def _end(self, session: _Session) -> bool:
+        # Pgpool-II takes a terminated session for a shutdown of the server and starts a failover, unless it has seen
+        # the id as a constant in a simple query. So this needs a read-only transaction, which buffers no BEGIN, and no
+        # parameters. The conditions are checked again, because a pooler may have given the session to someone else.
+        statement = (
+            f"SELECT pg_terminate_backend({session.pid:d}) FROM {_SESSIONS} AND pid = {session.pid:d} "
+            f"AND virtualxid = '{session.transaction}' AND granted AND {_SILENCE_S} > {MAX_SILENCE_S}"
+        )
+        try:
+            with self._database.transaction(read_only=True) as tx:
+                has_ended = bool(tx.execute(statement))
+        except JournalError as error:
+            if error.reason == "unavailable":
+                raise
+            self._report(session, "it has stalled, but this role lacks the right to end it (pg_signal_backend)")
+            return True
+        if has_ended:
+            log.warning("ended the stalled PostgreSQL session %d, which locked %s", session.pid, self._subject)
+        return has_ended
+
+    def _report(self, session: _Session, reason: str) -> None:
+        if (session.transaction, reason) in self._reported:
+            return
+        self._reported.add((session.transaction, reason))
+        log.warning(
+            "%s may have to wait for the locks of the PostgreSQL session %d (role %r) in %s: %s. If its process is "
+            "frozen or gone, run SELECT pg_terminate_backend(%d)",
+            *(self._subject, session.pid, session.role, self._database.url, reason, session.pid),
+        )
+
+
+def _search(condition: str, parameters: Sequence[object] = (), may_end: str = "true") -> Statement:
+    columns = f"pid, virtualtransaction, usename, {may_end}, {_IS_HIDDEN}, {_SILENCE_S}"
+    return f"SELECT {columns} FROM {_SESSIONS} AND {condition}", parameters
+
+
+def _has_label(keys: tuple[int, int]) -> str:
+    return f"{_IS_LABEL} AND classid = {keys[0]:d} AND objid = {keys[1]:d}"
+
+
+def _key(kind: str, name: str) -> int:
+    return crc32(f"palm {kind} {name}".encode(errors="replace")) >> 1
