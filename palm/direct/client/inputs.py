@@ -9,6 +9,7 @@ from typing import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.finished_files import REMEDY, ChangedFile, FinishedFiles
 from palm.connectors.files.source.partitions import Partitions
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text, split_compression
@@ -198,21 +199,14 @@ class InputFiles:
 
     def _check_empty_listing(self, pending: Pending) -> None:
         """Raise an error if a wrong path or a missing volume is the likely reason why no file matches."""
-        location = self._location
         if pending and self._finished is None:
             raise self._changed(self._files[next(iter(pending))], "was removed", "restore it")
         has_files = any(file.version for file in self._files.values())
         if has_files and self._finished is None:
             return  # all of them are finished
-        if missing := location.missing_parent(next((file.file for file in self._files.values()), "")):
-            raise ConnectorError(f"no file matches {location.url}, because {missing} does not exist")
-        if not has_files and not self._finished:
-            raise ConnectorError(f"no file matches {location.url}")
-        if pending and location.is_in_empty_directory():
-            raise ConnectorError(
-                f"the job has not finished {location.url}, and the directory is now empty: mount its volume, or if the "
-                "files were removed on purpose, create an empty file _SUCCESS in it"
-            )
+        known_file = next((file.file for file in self._files.values()), "")
+        progress = f"the job has not finished {self._location.url}" if pending else None
+        check_empty_listing(self._location, known_file, is_new=not has_files and not self._finished, progress=progress)
 
     # -- incremental jobs ---------------------------------------------------------------------------------------------
 

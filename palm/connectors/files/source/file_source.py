@@ -19,6 +19,7 @@ from palm.connectors.files.formats.parquet import ParquetRows
 from palm.connectors.files.formats.readers import open_reader, read_records
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
+from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
 from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
 from palm.connectors.files.storage.downloads import download, is_current
@@ -318,16 +319,8 @@ class FileSource:
         return None
 
     def _check_empty_listing(self, saved: Position, *, is_new: bool, is_done: bool) -> None:
-        """Raise ConnectorError if a wrong path or a missing volume is the likely reason why no file matches."""
-        if missing := self._location.missing_parent(saved.file):
-            raise ConnectorError(f"no file matches {self._location.url}, because {missing} does not exist")
-        if is_new:
-            raise ConnectorError(f"no file matches {self._location.url}")
-        if not is_done and self._location.is_in_empty_directory():
-            raise ConnectorError(
-                f"the job has read {self._location.url} only up to {saved.file}, and the directory is now empty: mount "
-                "its volume, or if the files were removed on purpose, create an empty file _SUCCESS in it"
-            )
+        progress = None if is_done else f"the job has read {self._location.url} only up to {saved.file}"
+        check_empty_listing(self._location, saved.file, is_new=is_new, progress=progress)
 
     def _check_earlier(self, earlier: list[FileInfo], saved: Position) -> None:
         if _files_checksum(earlier) == saved.earlier_checksum:
