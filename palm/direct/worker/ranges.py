@@ -5,7 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any, Iterator, Mapping, NamedTuple, Sequence
+from functools import partial
+from typing import Any, Iterator, Mapping, Sequence
 
 from palm.connectors.files.formats.block import Block, ColumnRows
 from palm.connectors.files.formats.csv_rows import CsvRows, FileDecisions, Survey, SurveyNeeded
@@ -17,7 +18,7 @@ from palm.connectors.files.formats.text import byte_offset_of
 from palm.connectors.files.source import chunks
 from palm.connectors.files.source.file_source import BATCH_BYTES
 from palm.connectors.files.source.frame_checks import FrameChecks
-from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
+from palm.connectors.files.source.partitions import Partitions, add_columns
 from palm.connectors.files.storage.locations import Location, split_compression
 from palm.core.text.printable import encodable
 from palm.direct import chunk_marks
@@ -100,14 +101,6 @@ class Rows:
         return Position(self.lines[index], self.mark, start + (stop - start) * index // len(self.lines))
 
 
-class _Chunk(NamedTuple):
-    """A chunk, followed by its unreadable rows. See `Rows` for the other fields."""
-
-    block: Block
-    bundled_rows: int = 0
-    ids: Sequence[str] = ()
-
-
 class RangeReader:
     """An open file of `file_bytes` bytes. `stack` closes it.
 
@@ -139,9 +132,10 @@ class RangeReader:
         self.reader, self.format = open_reader(
             OpenRequest(location, name, self.options, types, self._hinted_fields, stack, decisions)
         )
-        self._checks = FrameChecks(location.url, self.reader, self.options, types, request.text_columns)
+        checks = FrameChecks(location.url, self.reader, self.options, types, request.text_columns)
         partitions = Partitions([], request.text_columns)
         self._constants = partitions.columns_of(name, self.format, self.options, self._hinted_fields)
+        self._chunks = chunks.ChunkReader(name, self.reader, self.format, self.options, self._constants, types, checks)
         _, compression = split_compression(name)
         self.runs_to_end = compression is not None or location.is_http or FORMATS[self.format].is_whole
         self.chunk_rows = chunks.chunk_rows(self.options, self.format, types)
@@ -168,7 +162,9 @@ class RangeReader:
             mark = self.reader.tell() or mark
             try:
                 if self.chunk_rows:
-                    block, bundled_rows, ids = self._read_chunk(self.chunk_rows, as_columns)
+                    chunk = self._read_chunk(self.chunk_rows, as_columns)
+                    block = Block([chunk.line] * len(chunk.messages), chunk.messages)
+                    bundled_rows, ids = max(0, chunk.row_count - 1), chunk.ids
                 else:
                     block = self._read(as_columns, self._count_after(last_line, block_size), max_bytes)
             except SurveyNeeded as needed:
@@ -271,30 +267,9 @@ class RangeReader:
             self._block_chars = BLOCK_CHARS // 32 + 1
         return block
 
-    def _read_chunk(self, chunk_rows: int, is_unencoded: bool) -> _Chunk:
-        reader, name, constants = self.reader, self.range.file, self._constants
-        sends_tables = chunks.sends_tables(self.format, self._types)
-        if isinstance(reader, ParquetRows):
-            line = reader.tell() + 1
-            table = self._read_parquet_chunk(reader, chunk_rows)
-            if table is None:
-                return _Chunk(Block([], []))
-            table = in_selected_order(table, constants, self.options.select)
-            if not sends_tables:
-                return _Chunk(Block([line], [chunks.parquet_file_of(table, constants)]), len(table) - 1)
-            self._checks.check_parquet(table, reader.row_count)
-            chunk = chunks.chunk_of_parquet(table, name, line, constants, self._types)
-        else:
-            lines, records = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
-            if not (sends_tables and lines):
-                messages = chunks.file_and_failures(records, reader, self.format, constants)
-                return _Chunk(Block(list(lines[:1]) * len(messages), messages), len(lines) - len(messages))
-            line, chunk = lines[0], chunks.chunk_of_text(records, name, lines, reader, constants, self._types)
-            self._checks.check_text(chunk.table)
-        if chunk.table is None:
-            return _Chunk(Block([line] * len(chunk.ids), chunk.failures), 0, chunk.ids)
-        messages = [self._payload_of(chunk.table, is_unencoded), *chunk.failures]
-        return _Chunk(Block([line] * len(messages), messages), max(0, len(chunk.table) - 1), chunk.ids)
+    def _read_chunk(self, chunk_rows: int, is_unencoded: bool) -> chunks.Chunk:
+        encode = partial(self._payload_of, is_unencoded=is_unencoded)
+        return self._chunks.read(chunk_rows, self._read_records, self._read_parquet_chunk, encode)
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int) -> Any:
         if self.has_new_chunks:

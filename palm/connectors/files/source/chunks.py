@@ -5,13 +5,17 @@ Ordinary and direct jobs share this module, so that both send the same chunks.
 
 from __future__ import annotations
 
-from typing import Any, Mapping, NamedTuple, Sequence
+from dataclasses import dataclass
+from typing import Any, Callable, Mapping, NamedTuple, Sequence
 
+from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.csv_rows import CsvRows
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import Reader
 from palm.connectors.files.formats.parquet import ParquetRows, import_pyarrow
 from palm.connectors.files.read_options import Format, ReadOptions
+from palm.connectors.files.source.frame_checks import FrameChecks
+from palm.connectors.files.source.partitions import in_selected_order
 from palm.core.text.printable import encodable
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
@@ -34,18 +38,94 @@ little, and its result is often many times its size, as when texts get vectors.
 _RecordsByLine = dict[int, bytes | Unreadable]
 
 
-class TableChunk(NamedTuple):
-    """The messages for a table parameter.
+class Chunk(NamedTuple):
+    """The messages for some consecutive records. There are none at the end of a file.
 
     Attributes:
-        table: The rows that are readable, or None if there are none.
-        failures: The other records.
-        ids: The id of the table, if there is one, and then that of each failure. They name the file and the lines.
+        messages: A small file or a table with the readable records, if there are any, and then the other records.
+        line: The line or row on which the first record begins.
+        row_count: The number of the readable records.
+        ids: For a table parameter, the id of each message, which names the file and the lines.
     """
 
-    table: Any
-    failures: list[Unreadable]
-    ids: list[str]
+    messages: Sequence[bytes | Unreadable] = ()
+    line: int = 0
+    row_count: int = 0
+    ids: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkReader:
+    """Reads the chunks of one open file. `constants` are the columns of its folders."""
+
+    file: str
+    reader: Reader
+    format: Format
+    options: ReadOptions
+    constants: Mapping[str, Any]
+    types: JobTypes
+    checks: FrameChecks
+
+    def read(
+        self,
+        rows: int,
+        read_records: Callable[[int, int], Block],
+        read_table: Callable[[ParquetRows, int], Any],
+        encode: Callable[[Any], bytes],
+    ) -> Chunk:
+        """Read up to `rows` records. The caller's functions move the reader, because each kind of job has its own
+        position to keep.
+
+        Args:
+            read_records: Takes a count and a size in bytes, and returns records that have the constants.
+            read_table: Returns up to so many rows of a Parquet file, or None at its end.
+            encode: Turns a table into a payload.
+        """
+        if isinstance(self.reader, ParquetRows):
+            first_row = self.reader.tell() + 1
+            table = read_table(self.reader, rows)
+            return Chunk() if table is None else self._of_parquet(table, first_row, self.reader.row_count, encode)
+        block = read_records(rows, CHUNK_BYTES)
+        if not block.records:
+            return Chunk()
+        return self._as_table(block, encode) if sends_tables(self.format, self.types) else self._as_file(block)
+
+    def _of_parquet(self, table: Any, first_row: int, file_rows: int, encode: Callable[[Any], bytes]) -> Chunk:
+        from palm.connectors.files.source.table_chunks import as_parquet_file, with_constants  # imports pyarrow
+
+        table = in_selected_order(table, self.constants, self.options.select)
+        if not sends_tables(self.format, self.types):
+            return Chunk([as_parquet_file(with_constants(table, self.constants))], first_row, len(table))
+        self.checks.check_parquet(table, file_rows)
+        id = f"{encodable(self.file)}:{first_row}-{first_row + len(table) - 1}"
+        table = _for_parameter(with_constants(table, self.constants), self.types)
+        return Chunk([encode(table)], first_row, len(table), [id])
+
+    def _as_file(self, block: Block) -> Chunk:
+        join = FORMATS[self.format].join
+        assert join is not None, "the chunks of this format are made from records"
+        readable = [record for record in block.records if isinstance(record, bytes)]
+        failures = [record for record in block.records if isinstance(record, Unreadable)]
+        files = [join(readable)] if readable else []
+        return Chunk([*files, *failures], block.lines[0], len(readable))
+
+    def _as_table(self, block: Block, encode: Callable[[Any], bytes]) -> Chunk:
+        import_pyarrow()
+        name, lines = encodable(self.file), block.lines
+        columns = _known_columns(self.reader, self.constants)
+        by_line = dict(zip(lines, block.records, strict=True))
+        try:
+            table = _table_of_readable(by_line, columns, self.types)
+        except ValueError:  # converting each row alone is slow, so it waits until one has failed
+            by_line |= _find_unfit_rows(by_line, name, columns)
+            table = _table_of_readable(by_line, columns, self.types)
+        self.checks.check_text(table)
+
+        failures = {f"{name}:{line}": record for line, record in by_line.items() if isinstance(record, Unreadable)}
+        if table is None:
+            return Chunk(list(failures.values()), lines[0], 0, list(failures))
+        ids = [f"{name}:{lines[0]}-{lines[-1]}", *failures]
+        return Chunk([encode(table), *failures.values()], lines[0], len(table), ids)
 
 
 def sends_tables(format: Format, types: JobTypes) -> bool:
@@ -72,71 +152,6 @@ def parquet_chunk_bytes(options: ReadOptions, reader: ParquetRows) -> int:
     return CHUNK_BYTES
 
 
-# -- chunks as small files --------------------------------------------------------------------------------------------
-
-
-def file_and_failures(
-    records: Sequence[bytes | Unreadable], reader: Reader | None, format: Format, constants: Mapping[str, Any]
-) -> list[bytes | Unreadable]:
-    """Return the records that were read last as one small file, followed by those that are unreadable."""
-    readable = [record for record in records if isinstance(record, bytes)]
-    failures = [record for record in records if isinstance(record, Unreadable)]
-    if not readable:
-        return list(failures)
-    if isinstance(reader, ParquetRows):  # which can hold the rows that JSON cannot
-        return [parquet_file_of(reader.last_rows(len(records)), constants)]
-    join = FORMATS[format].join
-    assert join is not None, "the chunks of this format are made from records"
-    return [join(readable), *failures]
-
-
-def parquet_file_of(table: Any, constants: Mapping[str, Any]) -> bytes:
-    """Return rows of a Parquet file as a small file with the same schema, and a column for each constant."""
-    from palm.connectors.files.source.table_chunks import as_parquet_file, with_constants  # imports pyarrow
-
-    return as_parquet_file(with_constants(table, constants))
-
-
-# -- chunks as tables -------------------------------------------------------------------------------------------------
-
-
-def chunk_of_parquet(
-    table: Any, file: str, first_row: int, constants: Mapping[str, Any], types: JobTypes
-) -> TableChunk:
-    """Prepare rows of a Parquet file for the function, with a column for each constant."""
-    from palm.connectors.files.source.table_chunks import with_constants  # imports pyarrow
-
-    last_row = first_row + len(table) - 1
-    table = _for_parameter(with_constants(table, constants), types)
-    return TableChunk(table, [], [f"{encodable(file)}:{first_row}-{last_row}"])
-
-
-def chunk_of_text(
-    records: Sequence[bytes | Unreadable],
-    file: str,
-    lines: Sequence[int],
-    reader: Reader | None,
-    constants: Mapping[str, Any],
-    types: JobTypes,
-) -> TableChunk:
-    """Convert rows of CSV or JSON Lines, which have the columns of `constants` already."""
-    import_pyarrow()
-    name = encodable(file)
-    columns = _known_columns(reader, constants)
-    by_line = dict(zip(lines, records, strict=True))
-    try:
-        table = _table_of_readable(by_line, columns, types)
-    except ValueError:  # converting each row alone is slow, so it waits until one has failed
-        by_line |= _find_unfit_rows(by_line, name, columns)
-        table = _table_of_readable(by_line, columns, types)
-
-    failures = {line: record for line, record in by_line.items() if isinstance(record, Unreadable)}
-    ids = [f"{name}:{line}" for line in failures]
-    if table is not None:
-        ids.insert(0, f"{name}:{lines[0]}-{lines[-1]}")
-    return TableChunk(table, list(failures.values()), ids)
-
-
 def payload_of(table: Any) -> bytes:
     """Encode the chunk of an ordinary job. Compressing it takes less time than the journal saves."""
     size_bytes = table.nbytes
@@ -146,7 +161,7 @@ def payload_of(table: Any) -> bytes:
     return encode_table(table, compress=not is_small and not has_huge_row)
 
 
-def _known_columns(reader: Reader | None, constants: Mapping[str, Any]) -> dict[str, ColumnType]:
+def _known_columns(reader: Reader, constants: Mapping[str, Any]) -> dict[str, ColumnType]:
     """Return the types that do not depend on a chunk's values: those of the folders' columns, and of CSV."""
     columns = {name: type_of_values([value]) for name, value in constants.items()}
     if isinstance(reader, CsvRows):

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import zlib
 from contextlib import ExitStack
-from itertools import islice
+from itertools import chain
 from typing import Any, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from palm.connectors.files.formats.block import Block
 from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import OpenRequest, Reader
 from palm.connectors.files.formats.parquet import ParquetRows
@@ -21,7 +22,7 @@ from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.source import chunks, parquet_checksum
 from palm.connectors.files.source.empty_listing import check_empty_listing
 from palm.connectors.files.source.frame_checks import FrameChecks
-from palm.connectors.files.source.partitions import Partitions, add_columns, in_selected_order
+from palm.connectors.files.source.partitions import Partitions, add_columns
 from palm.connectors.files.storage.downloads import download, is_current
 from palm.connectors.files.storage.locations import FileInfo, Location, error_text
 from palm.connectors.files.storage.read_ahead import ReadAhead, small_file_bytes
@@ -29,7 +30,6 @@ from palm.core.text.printable import encodable
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
 from palm.named_jobs.job_types import JobTypes
-from palm.named_jobs.source_records import records_of
 from palm.named_jobs.unreadable import Unreadable
 from palm.payloads.column_types import Field
 from palm.wire.source_record import Record
@@ -98,9 +98,9 @@ class FileSource:
         opens the files again.
         """
         self._reader: Reader | None = None
-        self._checks: FrameChecks | None = None
-        self._line_jumps: dict[int, int | None] = {}
-        """The line of each record that was read last, by its index, unless it follows from the record before it."""
+        self._chunks: chunks.ChunkReader | None = None
+        self._lines: list[Sequence[Any]] = []
+        """The lines of the records that were read last, for each block."""
         self._format: Format = "whole"
 
     def read(self, position: Any) -> Batch | None:
@@ -167,38 +167,17 @@ class FileSource:
 
     def _next_chunk(self, chunk_rows: int) -> Batch:
         """Read one message with several records, and one for each record among them that is unreadable."""
-        file, reader, constants = self._current.file, self._reader, self._constants
-        assert self._checks is not None, "a file is open"
-        as_table = chunks.sends_tables(self._format, self._types)
-        if isinstance(reader, ParquetRows):
-            first_row = self._current.records + 1
-            if (table := self._read_parquet_chunk(reader, chunk_rows)) is None:
-                return RecordBatch([], self._position())
-            table = in_selected_order(table, constants, self._options.select)
-            origins = {0: Record(file=encodable(file), line=first_row)}
-            if not as_table:
-                return RecordBatch([chunks.parquet_file_of(table, constants)], self._position(), records=origins)
-            self._checks.check_parquet(table, reader.row_count)
-            chunk = chunks.chunk_of_parquet(table, file, first_row, constants, self._types)
-        else:
-            records, _ = self._read_records(chunk_rows, chunks.CHUNK_BYTES)
-            origins = dict(islice(self._origins(0), 1))
-            if not (as_table and records):
-                messages = chunks.file_and_failures(records, reader, self._format, constants)
-                return self._chunk_batch(messages, None, origins)
-            lines = [record.line or 0 for record in records_of(dict(self._origins(0)), range(len(records)))]
-            chunk = chunks.chunk_of_text(records, file, lines, reader, constants, self._types)
-            self._checks.check_text(chunk.table)
-        tables = [] if chunk.table is None else [chunks.payload_of(chunk.table)]
-        return self._chunk_batch([*tables, *chunk.failures], chunk.ids, origins)
+        assert self._chunks is not None, "a file is open"
+        chunk = self._chunks.read(chunk_rows, self._read_block, self._read_parquet_chunk, chunks.payload_of)
+        file = encodable(self._current.file)
+        origins = {0: Record(file=file, line=chunk.line)} if chunk.messages else {}
+        if len(chunk.messages) > 1:  # only the first message is known to begin on the chunk's first line
+            origins[1] = Record(file=file)
+        return RecordBatch(chunk.messages, self._position(), chunk.ids or None, origins)
 
-    def _chunk_batch(
-        self, messages: Sequence[bytes | Unreadable], ids: Sequence[str] | None, origins: dict[int, Record]
-    ) -> Batch:
-        """Return a chunk and its failures. Only the first message is known to begin on the chunk's first line."""
-        if len(messages) > 1:
-            origins[1] = Record(file=encodable(self._current.file))
-        return RecordBatch(messages, self._position(), ids, origins)
+    def _read_block(self, count: int, free_bytes: int) -> Block:
+        records, _ = self._read_records(count, free_bytes)
+        return Block(list(chain.from_iterable(self._lines)), records)
 
     def _read_parquet_chunk(self, reader: ParquetRows, chunk_rows: int, stop_row: int | None = None) -> Any:
         current = self._current
@@ -213,15 +192,11 @@ class FileSource:
         """Return up to `count` records of the current file, and their size."""
         records: list[bytes | Unreadable] = []
         size, checksum, crc32 = 0, self._current.checksum, zlib.crc32
-        reader, next_line, self._line_jumps = self._reader, None, {}
+        reader, self._lines = self._reader, []
         assert reader is not None, "a file is open"
         for (lines, values), block_bytes in read_records(reader, count, free_bytes):
             self._current.is_at_end = not values
-            is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
-            for index, line in enumerate(lines[:1] if is_consecutive else lines, len(records)):
-                if line != next_line or line is None:
-                    self._line_jumps[index] = line
-                next_line = line and (lines[-1] if is_consecutive else line) + 1
+            self._lines.append(lines)
             records += values
             size += block_bytes
             for value in values:
@@ -233,7 +208,14 @@ class FileSource:
     def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
         """Yield the entries of `RecordBatch.records` for the records that were read last."""
         name = encodable(self._current.file)
-        return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
+        next_line = None
+        for lines in self._lines:
+            is_consecutive = len(lines) > 1 and lines[-1] - lines[0] == len(lines) - 1
+            for index, line in enumerate(lines[:1] if is_consecutive else lines, first_index):
+                if line != next_line or line is None:
+                    yield index, Record(file=name, line=line)
+                next_line = line and (lines[-1] if is_consecutive else line) + 1
+            first_index += len(lines)
 
     def _position(self) -> Any:
         if self._current.is_at_end or self._reader is None:
@@ -264,10 +246,13 @@ class FileSource:
         self._reader, self._format = open_reader(
             OpenRequest(self._location, file.name, self._options, self._types, fields, self._stack)
         )
-        self._checks = FrameChecks(
+        checks = FrameChecks(
             self._location.url, self._reader, self._options, self._types, self._partitions.text_columns
         )
         self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
+        self._chunks = chunks.ChunkReader(
+            file.name, self._reader, self._format, self._options, self._constants, self._types, checks
+        )
         return True
 
     def _prepare_file(self, index: int) -> None:
