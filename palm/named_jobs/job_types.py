@@ -166,8 +166,6 @@ class JobTypes:
 
     def without_declared(self, columns: Sequence[str]) -> JobTypes:
         """Return a copy whose return hint lacks a sink's partition columns, which its schema would otherwise get."""
-        if not columns:
-            return self
         types = JobTypes()
         vars(types).update(vars(self))  # `copy` would drop the warnings, as a pickle does
         types._declared = {name: found for name, found in self.declared_columns().items() if name not in columns}

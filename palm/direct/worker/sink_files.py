@@ -17,7 +17,7 @@ from palm.connectors.files.formats.format_table import FORMATS
 from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import batches_of_lines
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import encode_lines, tables_of, write_file
+from palm.connectors.files.formats.writers import encode_lines, write_file
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
 from palm.connectors.files.sink.partitioning import Partitioner
@@ -96,10 +96,8 @@ class SinkFiles:
         """Raises ResultRejected, and adds nothing, if a result does not fit."""
         if FORMATS[self.target.format].is_whole:
             self._add_whole_files(output)
-        elif self.target.format == "parquet" and has_tables(output.payloads):
-            self._add_returned_tables(output)
-        elif self._is_parquet_folder:
-            self._add_lines_as_tables(encode_lines(output, "parquet"), output.types)
+        elif self._is_parquet_folder or self.target.format == "parquet" and has_tables(output.payloads):
+            self._add_as_tables(output)
         elif lines := encode_lines(output, self.target.format, self.target.partition_by):  # empty tables have none
             self._add_lines(lines, output.types)
         self._index_check.check(output.payloads)
@@ -188,33 +186,21 @@ class SinkFiles:
         if buffer.is_full:
             self.flush()
 
-    def _add_lines_as_tables(self, lines: bytes, types: ColumnType) -> None:
-        from palm.connectors.files.formats.parquet_writer import folder_tables  # imports pyarrow
-        from palm.connectors.files.sink.partition_tables import encode_partitions
+    def _add_as_tables(self, output: Output) -> None:
+        from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
 
-        partitions = []
-        if self._partitioner is not None:
-            lines, names = self._partitioner.split_lines(lines, types)
-            partitions = [encode_partitions(names)]
-        hints = self._types.without_declared(self.target.partition_by)
-        schema, tables = folder_tables(self._schema, lines, types, hints)
-        self._add_tables(schema, tables, partitions)
-
-    def _add_returned_tables(self, output: Output) -> None:
-        from palm.connectors.files.formats.table_schema import fit_tables
-        from palm.connectors.files.sink.partition_tables import split_results  # imports pyarrow
-
-        if not self.target.accepts_tables:
+        if not self.target.accepts_tables and has_tables(output.payloads):
             raise ResultRejected("a Parquet file can hold a table or an array only with a client after 0.7.0")
-        partitions: list[Any] = []
-        if self._partitioner is None:
-            tables = tables_of(output, are_own=self._types.returns_tables())
-        else:
-            tables, partitions = split_results(self._partitioner, output)
-        if tables:
-            source_types = self._types.arrow_types if self.target.accepts_provisional else None
-            schema, tables = fit_tables(self._schema, tables, source_types)
-            self._add_tables(schema, tables, partitions)
+        fitted = fit_results(
+            output,
+            self._schema,
+            self._types,
+            self._partitioner,
+            are_own=self._types.returns_tables(),
+            allows_provisional=self.target.accepts_provisional,
+        )
+        if fitted is not None:
+            self._add_tables(*fitted)
 
     def _add_tables(self, schema: Any, tables: list[Any], partitions: list[Any]) -> None:
         """Add tables that fit the sink's new `schema`. `partitions` is as for `group_tables`, if the sink has any."""

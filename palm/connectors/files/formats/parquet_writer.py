@@ -23,7 +23,7 @@ from palm.connectors.files.formats.parquet import read_parquet
 from palm.connectors.files.formats.parquet_encodings import encoding_options
 from palm.connectors.files.formats.row_groups import row_groups
 from palm.connectors.files.formats.table_schema import Schema as Schema
-from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, fit_tables, written_schema
+from palm.connectors.files.formats.table_schema import allowing_nulls_of, extended, written_schema
 from palm.connectors.files.storage.locations import Location
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import JobContext
@@ -108,24 +108,6 @@ class FolderSchema:
         self._records = JobRecords(job.id, RecordKind.PARQUET_SCHEMA)
         self._key = (zlib.crc32(ascii(url).encode()), b"")
 
-    def fit_lines(self, lines: bytes, files: WrittenFiles) -> list[Any]:
-        """Like `fit`, for JSON Lines."""
-        stored = self.load()
-        # Files may exist without a stored schema, because release 0.4.0 chose a schema for each.
-        earlier = files.read_all() if stored is None else ()
-        schema, tables = folder_tables(stored, lines, files.types, self._job.types, earlier)
-        self._change(stored, schema, files)
-        return tables
-
-    def fit(self, tables: list[Any], files: WrittenFiles | None) -> list[Any]:
-        """Extend the schema to hold tables, and return them as they are to be written. `files` is None for the parts
-        of a single file. Raises ResultRejected if the schema cannot hold a value unchanged.
-        """
-        stored = self.load()
-        schema, tables = fit_tables(stored, tables, self._job.types.arrow_types if self._job.types else None)
-        self._change(stored, schema, files)
-        return tables
-
     def adopt(self, serialized: bytes, files: WrittenFiles | None) -> bool:
         """Extend the schema to hold a file that a worker has written. Returns False if their types differ."""
         stored, own = self.load(), load_schema(serialized)
@@ -142,10 +124,11 @@ class FolderSchema:
         if files is not None and self._has_table_results():
             self._warn_of_differing_tables(untyped)
         schema = allowing_nulls_of(schema, own)
-        self._change(stored, schema, files)
+        self.change(stored, schema, files)
         return True
 
-    def _change(self, stored: Schema | None, schema: Schema, files: WrittenFiles | None) -> None:
+    def change(self, stored: Schema | None, schema: Schema, files: WrittenFiles | None) -> None:
+        """Replace the result of `load` with a schema that extends it. `files` is None for a single file's parts."""
         if files is not None and (stored is None or schema != stored):
             self._reconcile(stored, schema, files)
         if stored is None or schema != stored:

@@ -24,7 +24,7 @@ from palm.connectors.files.formats.interfaces import Content
 from palm.connectors.files.formats.line_batches import Opener, batches_of_lines
 from palm.connectors.files.formats.parquet import import_pyarrow
 from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import encode_lines, tables_of, write_file
+from palm.connectors.files.formats.writers import encode_lines, write_file
 from palm.connectors.files.read_options import Format, ReadOptions
 from palm.connectors.files.sink.folder_layout import file_name_for
 from palm.connectors.files.sink.index_check import IndexCheck
@@ -185,12 +185,15 @@ class FileSink:
         self._write_file(name, final, [lambda: io.BytesIO(lines)], types, columns=columns)
 
     def _write_table_part(self, output: Output) -> None:
+        from palm.connectors.files.sink.fitting import fit_results
         from palm.connectors.files.sink.table_parts import write_part  # imports pyarrow
 
-        if tables := tables_of(output):
-            tables = self._folder_schema().fit(tables, None)
+        schema = self._folder_schema()
+        stored = schema.load()
+        if fitted := fit_results(output, stored, self._job.types or JobTypes()):
+            schema.change(stored, fitted.schema, None)
             with self._location.open_for_writing(f"{self.scratch}/{output.id}.part", self.scratch) as file:
-                write_part(file, tables)
+                write_part(file, fitted.tables)
 
     def _warn_of_pairs(self) -> None:
         if self._traits.has_columns and self._job.types:

@@ -12,8 +12,6 @@ from typing import TYPE_CHECKING, Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.connectors.files.formats.csv_format import column_names
 from palm.connectors.files.formats.format_table import FORMATS
-from palm.connectors.files.formats.result_tables import has_tables
-from palm.connectors.files.formats.writers import encode_lines, tables_of
 from palm.connectors.files.job_files import OLD_FILES_KEY
 from palm.connectors.files.read_options import Format
 from palm.connectors.files.sink.backfills import BackfillCheck
@@ -34,6 +32,7 @@ from palm.connectors.files.storage.many_files import remove_directory, rename_al
 from palm.connectors.files.write_options import WriteOptions
 from palm.named_jobs.connector import JobContext, Output
 from palm.named_jobs.incremental import is_incremental
+from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import ColumnType
 
 if TYPE_CHECKING:
@@ -125,21 +124,18 @@ class RecordFolder:
 
     def _fit(self, output: Output) -> dict[str, list[Any]]:
         """Return the tables of each partition, in the folder's schema. Raises ResultRejected before any change."""
-        from palm.connectors.files.sink import partition_tables  # imports pyarrow
+        from palm.connectors.files.sink.fitting import fit_results  # imports pyarrow
+        from palm.connectors.files.sink.partition_tables import group_tables
 
-        schema, files, partitioner = self.schema(), self.written_files(output.types), self._partitioner
-        if partitioner is None and has_tables(output.payloads):
-            tables = tables_of(output)
-            return {"": schema.fit(tables, files)} if tables else {}
-        if partitioner is None:
-            return {"": schema.fit_lines(encode_lines(output, "parquet"), files)}
-        if has_tables(output.payloads):
-            tables, partitions = partition_tables.split_results(partitioner, output)
-            tables = schema.fit(tables, files) if tables else []
-        else:
-            lines, names = partitioner.split_lines(encode_lines(output, "parquet"), output.types)
-            tables, partitions = schema.fit_lines(lines, files), [partition_tables.encode_partitions(names)]
-        return {partition: [table] for partition, table in partition_tables.group_tables(tables, partitions)}
+        schema, files = self.schema(), self.written_files(output.types)
+        stored, types = schema.load(), self._job.types or JobTypes()
+        fitted = fit_results(output, stored, types, self._partitioner, read_written=files.read_all)
+        if fitted is None:
+            return {}
+        schema.change(stored, fitted.schema, files)
+        if self._partitioner is None:
+            return {"": fitted.tables}
+        return {partition: [table] for partition, table in group_tables(fitted.tables, fitted.partitions)}
 
     def _write_files(self, id: str, partitions: Sequence[str], write: Callable[[str, str, str], None]) -> None:
         finals = {partition: self._final_name(id, partition) for partition in partitions}
@@ -203,8 +199,7 @@ class RecordFolder:
     def schema(self) -> FolderSchema:
         from palm.connectors.files.formats.parquet_writer import FolderSchema  # imports pyarrow
 
-        hints = self._job.types and self._job.types.without_declared(self._columns)
-        return FolderSchema(self._job._replace(types=hints), self._location.url)
+        return FolderSchema(self._job, self._location.url)
 
     def written_files(self, types: ColumnType) -> WrittenFiles:
         from palm.connectors.files.formats.parquet_writer import WrittenFiles  # imports pyarrow

@@ -1,0 +1,64 @@
+"""Fits results to the partitions and the schema of a Parquet sink, for ordinary and direct jobs.
+
+It only computes: the caller stores the schema, and writes the tables. Import this module only after `import_pyarrow`
+has succeeded.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Callable, NamedTuple
+
+from palm.connectors.files.formats.parquet_writer import Batches, folder_tables
+from palm.connectors.files.formats.result_tables import has_tables
+from palm.connectors.files.formats.table_schema import Schema, fit_tables
+from palm.connectors.files.formats.writers import encode_lines, tables_of
+from palm.connectors.files.sink.partition_tables import encode_partitions, split_results
+from palm.connectors.files.sink.partitioning import Partitioner
+from palm.named_jobs.connector import Output
+from palm.named_jobs.job_types import JobTypes
+
+
+class Fitted(NamedTuple):
+    """The sink's new schema, and the tables to write. `partitions` is as for `group_tables`, if the sink has any."""
+
+    schema: Schema
+    tables: list[Any]
+    partitions: list[Any]
+
+
+def fit_results(
+    output: Output,
+    stored: Schema | None,
+    types: JobTypes,
+    partitioner: Partitioner | None = None,
+    *,
+    read_written: Callable[[], Batches] = tuple,
+    are_own: bool = False,
+    allows_provisional: bool = True,
+) -> Fitted | None:
+    """Return None if the results are empty tables. Raises ResultRejected if one does not fit unchanged.
+
+    Args:
+        stored: The sink's schema so far.
+        read_written: Returns the rows of the job's files. Release 0.4.0 wrote them without storing a schema.
+        are_own: Whether this process has encoded the tables.
+        allows_provisional: Whether a column without values may get a provisional type.
+    """
+    partitions: list[Any] = []
+    if not has_tables(output.payloads):
+        lines = encode_lines(output, "parquet")
+        if partitioner is not None:
+            lines, names = partitioner.split_lines(lines, output.types)
+            partitions = [encode_partitions(names)]
+            types = types.without_declared(partitioner.columns)
+        written = read_written() if stored is None else ()
+        return Fitted(*folder_tables(stored, lines, output.types, types, written), partitions)
+
+    if partitioner is None:
+        tables = tables_of(output, are_own=are_own)
+    else:
+        tables, partitions = split_results(partitioner, output)
+    if not tables:
+        return None
+    source_types = types.arrow_types if allows_provisional else None
+    return Fitted(*fit_tables(stored, tables, source_types), partitions)
