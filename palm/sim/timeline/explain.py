@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations, groupby, islice
-from pathlib import PurePath
 from typing import TypeVar
 
 from palm.sim.kernel import FOREVER, NANOSECONDS
@@ -20,6 +19,7 @@ from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Executi
 from palm.sim.timeline.races import Race, likeliest_race
 from palm.sim.timeline.targets import key_of
 from palm.sim.user_code.origin import SourceLine
+from palm.sim.user_code.user_files import short_name
 
 MAX_LISTED_FAULTS = 6
 MAX_LISTED_WAITS = 3
@@ -101,12 +101,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_de
 
 
 def location(source: SourceLine | None) -> str:
-    if source is None:
-        return ""
-    path = PurePath(source.file)
-    if path.name == "__init__.py":  # the name alone could be any package's
-        return f"{path.parent.name}/{path.name}:{source.line}"
-    return f"{path.name}:{source.line}"
+    return "" if source is None else f"{short_name(source.file)}:{source.line}"
 
 
 def cite(step: Step) -> str:

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import sysconfig
 import traceback
+from collections import defaultdict
 from functools import lru_cache
-from pathlib import Path
+from pathlib import Path, PurePath
+from types import ModuleType
 
 _PALM = __file__.rpartition("sim")[0]
 _PYTHON = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
 TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
 """Large packages that run the test, and whose state the sandbox leaves alone."""
+
+_files_named: defaultdict[str, set[str]] = defaultdict(set)
+"""The user's files that this process has met, by their names. A scenario's modules do not stay in `sys.modules`."""
 
 
 def package_of(kind: type) -> str:
@@ -33,7 +39,30 @@ def is_palm_file(file: str) -> bool:
 @lru_cache(maxsize=65_536)
 def is_user_file(file: str) -> bool:
     """Whether a file is the user's own, and not part of Python, a library or PALM."""
-    return not file.startswith(("<", _PALM, *_PYTHON)) and not _is_installed(file)
+    if file.startswith(("<", _PALM, *_PYTHON)) or _is_installed(file):
+        return False
+    _files_named[os.path.basename(file)].add(os.path.normpath(file))
+    return True
+
+
+def short_name(file: str) -> str:
+    """Return a file's name, with as many folders as tell it from the user's other files, as in `models/article.py`."""
+    _meet_imported_files(len(sys.modules))
+    file = os.path.normpath(file)
+    parts = PurePath(file).parts or (file,)
+    namesakes = _files_named[parts[-1]]
+    others = [PurePath(other).parts for other in namesakes - {file}] if file in namesakes else []
+    length = 2 if parts[-1] == "__init__.py" else 1  # that name alone could be any package's
+    while any(other[-length:] == parts[-length:] for other in others):
+        length += 1
+    return os.path.join(*parts[-length:])
+
+
+@lru_cache(maxsize=1)
+def _meet_imported_files(module_count: int) -> None:
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType:  # a lazy module would load itself
+            is_user_file(vars(module).get("__file__") or "<none>")
 
 
 def has_users_class(value: object) -> bool:

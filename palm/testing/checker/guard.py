@@ -31,7 +31,7 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.filesystem import reads, sqlite
 from palm.sim.user_code.filesystem.files import path_in_folder
 from palm.sim.user_code.unsupported import refusals
-from palm.sim.user_code.user_files import is_user_file
+from palm.sim.user_code.user_files import is_user_file, short_name
 from palm.testing.checker import run_files
 from palm.testing.simulate import Simulation
 
@@ -155,7 +155,7 @@ class Guard:
 
     def refuse(self, action: str) -> NoReturn:
         stack = [(frame.f_code.co_filename, line) for frame, line in walk_stack(sys._getframe())]
-        places = (f"{os.path.basename(file)}:{line}: " for file, line in stack if is_user_file(file))
+        places = (f"{short_name(file)}:{line}: " for file, line in stack if is_user_file(file))
         text = f"{next(places, '')}refused to {action}"
         # Libraries probe the system while they are imported, and do without what they cannot get.
         if all(code.co_name != "_call_with_frames_removed" for code in _called_by_user()):
