@@ -31,7 +31,8 @@ def example_of(page, folder):
 def test_example_prints_the_output_on_its_page(check, tmp_path, page):
     arguments, output = example_of(page, tmp_path)
     done = check(*arguments)
-    assert (done.returncode, done.stdout, done.stderr) == (1, output, "")
+    errors = "".join(f"{finding}\n\n" for finding in output.split("\n\n") if finding.startswith("error: "))
+    assert (done.returncode, done.stdout, done.stderr) == (1, output, errors)
 
 
 def test_replay_repeats_the_finding_and_writes_its_report(check, tmp_path):

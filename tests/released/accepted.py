@@ -141,6 +141,11 @@ PACKAGED_ETCD_IS_USED = Difference(
     "0.4.0 refused to run, and asked for etcd, although it was installed.",
     ("tests/cli/test_simulate.py::test_real_world_without_etcd_says_what_to_install",),
 )
+ERRORS_APPEAR_AT_ONCE = Difference(
+    "`palm check` prints each error to stderr when it is confirmed",
+    "0.9.0 printed nothing until the end, so a check that was killed lost the errors that it had found.",
+    ("tests/check/test_command.py::test_example_prints_the_output_on_its_page",),
+)
 LIBRARY_WRITE_IS_A_NOTE = Difference(
     "`palm check` lists a library's unreached write as a note, once the function has changed data",
     "0.6.0 left correct servers unchecked because they did not use a library's optional features.",
@@ -237,4 +242,5 @@ ACCEPTED = (
     TASK_IS_NO_JOB,
     PACKAGED_ETCD_IS_USED,
     LIBRARY_WRITE_IS_A_NOTE,
+    ERRORS_APPEAR_AT_ONCE,
 )

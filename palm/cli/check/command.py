@@ -7,18 +7,21 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from importlib.util import find_spec
 from math import inf
 from pathlib import Path
+from time import process_time
 from typing import TYPE_CHECKING, TextIO
 
 from palm.cli.check.call_options import add_call_options, parse_calls
+from palm.cli.check.interruption import Interruption
 from palm.cli.loading import program_of
 from palm.cli.options import add_json_option, seconds, whole_number
 from palm.cli.output import print_error, print_notice, print_text
 from palm.cli.parser import CommandParser
+from palm.core.text.printable import printable_lines
 from palm.errors import BadRequest, PalmError
 from palm.testing.checker import accepted
 from palm.testing.checker.calls import ONE_INSTANCE, Workload
@@ -65,11 +68,12 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check(args: argparse.Namespace) -> int:
+    interruption = Interruption()
     if find_spec("hypothesis") is None:
         raise BadRequest("this command needs Hypothesis: install PALM with its extra `testing`")
     from palm.cli.check import report as check_report
     from palm.cli.check.loading import load_subject
-    from palm.testing.checker.checker import Checker
+    from palm.testing.checker.checker import Checker, Report
     from palm.testing.checker.guard import Guard
     from palm.testing.checker.saved.choice import choose_calls
     from palm.testing.checker.saved.records import read_records
@@ -104,11 +108,17 @@ def _check(args: argparse.Namespace) -> int:
             refused_at_import = dict.fromkeys(guard.refusals)
             for call in (*before, *calls):
                 subject.require_function(call.function)
+            began_s = process_time()
             choice = choose_calls(args.examples, records, subject, before) if args.examples and plan is None else None
+            del records  # or every search for objects would visit them
             default_s = inf if args.only_required else BUDGET_S
-            trials = Trials(subject, guard, default_s if args.budget is None else args.budget, args.max_runs)
-            with _progress_bar(trials, terminal):
+            budget_s = default_s if args.budget is None else args.budget
+            trials = Trials(subject, guard, budget_s, args.max_runs, spent_s=process_time() - began_s)
+            interruption.listen(trials.end_budget)
+            preview = check_report.Presentation(Report(), accepted_ids, args, folder, choice)
+            with _progress_bar(trials, terminal) as print_above_bar:
                 checker = Checker(trials, accepted_ids, only_required=args.only_required)
+                checker.on_error = lambda error: print_above_bar(preview.finding_as_text(error))
                 if plan is None:
                     report = checker.check(before, calls, choice.calls if choice else ())
                 else:
@@ -116,6 +126,8 @@ def _check(args: argparse.Namespace) -> int:
 
     for refusal in refused_at_import:
         print_notice("check", f"warning: the import continued after an error that production may not have: {refusal}")
+    if interruption.number:
+        print_notice("check", f"interrupted after {report.runs} runs")
     presentation = check_report.Presentation(report, accepted_ids, args, folder, choice)
     if args.json:
         print(json.dumps(presentation.as_json()))
@@ -130,6 +142,8 @@ def _check(args: argparse.Namespace) -> int:
         presentation.write_tests(folder / args.write_test)
     if args.junit:
         presentation.write_junit(folder / args.junit, subject.name)
+    if interruption.number:
+        return 128 + interruption.number
     if report.errors or (args.strict and presentation.questions):
         return FAILED
     if not report.checked:
@@ -138,7 +152,8 @@ def _check(args: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _progress_bar(trials: Trials, terminal: TextIO) -> Iterator[None]:
+def _progress_bar(trials: Trials, terminal: TextIO) -> Iterator[Callable[[str], None]]:
+    """Show a bar if `terminal` is one. Yields a function that prints text above it."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress
 
@@ -155,4 +170,4 @@ def _progress_bar(trials: Trials, terminal: TextIO) -> Iterator[None]:
     ) as bar:
         task = bar.add_task("", total=1, runs=0)
         trials.before_run = lambda: bar.update(task, completed=trials.spent_share, runs=trials.runs + 1, refresh=True)
-        yield
+        yield lambda text: bar.console.out(printable_lines(text), highlight=False)

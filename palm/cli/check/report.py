@@ -65,7 +65,7 @@ class Presentation:
     def as_text(self, *, shows_steps: bool) -> str:
         report, lines = self._report, []
         for finding in self._findings:
-            lines += [_title(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""]
+            lines.append(self.finding_as_text(finding, shows_steps=shows_steps))
         for function, reason in report.not_checked.items():
             lines.append(f"not checked: {function}: {reason}")
             if function in report.unreached:
@@ -93,6 +93,9 @@ class Presentation:
         total = _count(len(report.checked) + len(report.not_checked), "function")
         ending = "" if report.is_complete else " A larger budget would try more."
         return "\n".join([*lines, f"{', '.join(counts)}. Checked {len(report.checked)} of {total}.{ending}"])
+
+    def finding_as_text(self, finding: Finding, *, shows_steps: bool = False) -> str:
+        return "\n".join([_title(finding), *(f"  {line}" for line in self._describe(finding, shows_steps)), ""])
 
     def as_json(self) -> dict[str, Any]:
         report = self._report

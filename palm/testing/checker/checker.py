@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -114,6 +114,8 @@ class Checker:
 
     def __init__(self, trials: Trials, accepted: Collection[str] = (), *, only_required: bool = False) -> None:
         self._trials, self._accepted, self._only_required = trials, accepted, only_required
+        self.on_error: Callable[[Finding], object] = lambda error: None
+        """Called with each error of the report, as soon as it is confirmed."""
         self._found = Report()
         self._prober: Prober | None = None
         """None during a replay."""
@@ -273,12 +275,17 @@ class Checker:
 
     def _is_known_to_fail(self, item: Ranked) -> bool:
         """Whether the workload would only show a bug again. A race can hide in any workload with its functions."""
-        return any(
-            set(error.workload.functions) <= set(item.workload.functions)
-            and (item.has_faults or not has_fault(error.plan))
-            and len(error.workload.calls) <= len(item.workload.calls)
-            for error in self._failed
-        )
+        errors = self._errors_within(item.workload)
+        if item.has_faults:
+            return bool(errors)
+        # An exception, such as a duplicate key, says nothing about other keys, states and timings.
+        return any(not has_fault(error.plan) and not error.verdict.exception for error in errors)
+
+    def _errors_within(self, workload: Workload) -> list[Finding]:
+        """Return the errors so far that need no other functions, and no more calls, than a workload has."""
+        functions, size = set(workload.functions), len(workload.calls)
+        small_enough = (error for error in self._failed if len(error.workload.calls) <= size)
+        return [error for error in small_enough if functions.issuperset(error.workload.functions)]
 
     def _explore(self, item: Ranked) -> Iterator[int]:
         """Make the runs of a workload. Between two runs, yield how many required ones are left."""
@@ -312,7 +319,8 @@ class Checker:
             self._oracles[workload] = Oracle(self._trials, workload, self._accepted)
         # Some code runs only in a race or after a fault.
         is_traced = any(map(self._unreached, workload.functions))
-        trial, verdict = self._oracles[workload].check(plan, is_traced=is_traced)
+        known = {error.verdict.exception for error in self._errors_within(workload) if not has_fault(error.plan)}
+        trial, verdict = self._oracles[workload].check(plan, is_traced=is_traced, known_exceptions=known - {""})
         if verdict is not None and verdict.id in self._accepted:
             self._found.accepted_errors.add(verdict.id)
         elif verdict is not None:
@@ -331,6 +339,7 @@ class Checker:
             reported = [(error.verdict.kind, error.workload.functions) for error in errors]
             if (verdict.kind, workload.functions) not in reported:
                 errors.append(finding)
+                self.on_error(finding)
         elif len(workload.calls) == 1 or not has_fault(plan):  # others add no new repetition
             targets = sorted({fact.target for fact in verdict.difference.extra if fact.kind != RESULT})
             for target in targets or ["connection" if verdict.kind == STALE else RESULT]:

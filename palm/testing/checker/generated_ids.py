@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
@@ -111,7 +111,7 @@ class GeneratedIds:
         found: dict[Position, tuple[str, int]] = {}
         is_kept = False
         for fact in facts:
-            for position, number in () if source.is_stored_as(fact) else _numbers_in(fact):
+            for position, number in () if source.is_stored_as(fact) else numbers_in(fact):
                 for first, offset in advances:
                     if first <= number < first + _SPAN:
                         found[position] = f"{MARK}{len(self._counters)}_{offset}_", first - offset
@@ -129,12 +129,19 @@ class GeneratedIds:
         return [self._marked(fact) if self._positions else fact for fact in facts if not self.is_counter(fact)]
 
     def _marked(self, fact: Fact) -> Fact:
-        def mark(slot: str, match: re.Match[str]) -> str:
-            word, first = self._positions.get((fact.target, slot, match[1]), ("", 0))
-            return f"{match[1]}#{word}{int(match[2])}" if word and int(match[2]) >= first else match[0]
+        def mark(position: Position, digits: str) -> str:
+            word, first = self._positions.get(position, ("", 0))
+            return f"#{word}{int(digits)}" if word and int(digits) >= first else digits
 
-        place, *texts = (_NUMBER.sub(partial(mark, slot), text) for slot, text in _texts_of(fact))
-        return fact._replace(place=place, fields=tuple(zip(texts[::2], texts[1::2], strict=True)))
+        return with_numbers_replaced(fact, mark)
+
+
+def with_numbers_replaced(fact: Fact, replacement: Callable[[Position, str], str]) -> Fact:
+    def replace(slot: str, match: re.Match[str]) -> str:
+        return match[1] + replacement((fact.target, slot, match[1]), match[2])
+
+    place, *texts = (_NUMBER.sub(partial(replace, slot), text) for slot, text in _texts_of(fact))
+    return fact._replace(place=place, fields=tuple(zip(texts[::2], texts[1::2], strict=True)))
 
 
 def _texts_of(fact: Fact) -> Iterator[tuple[str, str]]:
@@ -144,7 +151,7 @@ def _texts_of(fact: Fact) -> Iterator[tuple[str, str]]:
         yield re.sub(r"\d+", "", name), text
 
 
-def _numbers_in(fact: Fact) -> list[tuple[Position, int]]:
+def numbers_in(fact: Fact) -> list[tuple[Position, int]]:
     return [
         ((fact.target, slot, prefix), int(digits))
         for slot, text in _texts_of(fact)

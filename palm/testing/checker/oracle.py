@@ -19,6 +19,7 @@ from palm.testing.checker.error_ids import error_id
 from palm.testing.checker.frameworks import own_lines, path_of
 from palm.testing.checker.generated_ids import GeneratedIds, sources_in
 from palm.testing.checker.outcomes import Difference, Masks, Outcome, difference
+from palm.testing.checker.service_ids import ServiceIds, find_service_ids, repeated_endpoints, without_service_ids
 from palm.testing.checker.state import RESULT, TASK, Fact
 from palm.testing.checker.trials import EXIT, SLOW_GAP_S, Answer, Script, Trial, Trials, is_task
 from palm.testing.explorer.injector import MILLISECONDS, Hang
@@ -61,6 +62,11 @@ class Verdict(NamedTuple):
     def is_error(self) -> bool:
         return self.kind not in (REPEATED, STALE)
 
+    @property
+    def exception(self) -> str:
+        """The type of a new exception, or else ""."""
+        return self.detail.partition(":")[0] if self.kind == EXCEPTION else ""
+
 
 class Oracle:
     """The serial outcomes of one workload. Raises Uncheckable if they cannot be recorded."""
@@ -78,6 +84,8 @@ class Oracle:
         self._twins: dict[Trial, Trial] = {}
         """For each run with another seed or timing, the plain run of the same calls."""
         self._ids = GeneratedIds()
+        self._service_ids: ServiceIds = {}
+        """Empty, except while a run with a repeated request is judged again."""
         self._masked: object = None
         self._run_spread = cache(partial(trials.run, workload, script=self._concurrent))
         self.doubt = ""
@@ -98,13 +106,16 @@ class Oracle:
             self._add_orders(defers_tasks=True, is_settling=False)
         self._update_outcomes(self._plain[0])
 
-    def check(self, plan: Plan, *, is_traced: bool) -> tuple[Trial, Verdict | None]:
-        """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is."""
+    def check(self, plan: Plan, *, is_traced: bool, known_exceptions: Collection[str]) -> tuple[Trial, Verdict | None]:
+        """Run the calls concurrently with the plan's faults. Returns the run, and how it is wrong, if it is.
+
+        A run that raises one of the `known_exceptions` gets no verdict, which saves the runs that would confirm it.
+        """
         must_retry = partial(self._is_rejected, plan)
         script = replace(self._concurrent, must_retry=must_retry, is_traced=is_traced, is_settling=False)
         trial = self._trials.run(self._workload, plan, script)
         earlier_doubt, self.doubt = self.doubt, "the budget ended before a suspicious outcome was settled"
-        verdict = self._settle(trial)
+        verdict = self._settle(trial, known_exceptions)
         if verdict is None and trial.stale_connection:
             verdict = Verdict(STALE, trial, detail=trial.stale_connection)
         self.doubt = earlier_doubt or self._hidden_race(trial)
@@ -113,12 +124,14 @@ class Oracle:
             self._update_outcomes(verdict.trial)
         return trial, verdict
 
-    def _settle(self, trial: Trial) -> Verdict | None:
+    def _settle(self, trial: Trial, known_exceptions: Collection[str]) -> Verdict | None:
         """Judge a run, and make the further runs that could excuse it."""
         plan = trial.run.plan
         if not self._twins and self._outcome(trial.facts).facts not in (outcome.facts for outcome in self._outcomes):
             self._learn_first_masks()
         verdict = self._judge(trial)
+        if verdict is not None and verdict.exception in known_exceptions:
+            return None
         if _is_error(verdict) and self._unstudied:
             self._learn_ids()
             verdict = self._judge(trial)
@@ -196,7 +209,8 @@ class Oracle:
         self._unstudied = []
 
     def _outcome(self, facts: Iterable[Fact]) -> Outcome:
-        return self._masks.apply(self._ids.marked(facts))
+        outcome = self._masks.apply(self._ids.marked(facts))
+        return outcome._replace(facts=without_service_ids(outcome.facts, self._service_ids))
 
     def _skipped_ids(self, trial: Trial) -> Verdict | None:
         """Return a question if a counter has issued more ids than in any serial order. Some numbers allow no gaps."""
@@ -258,8 +272,8 @@ class Oracle:
         span_ns = trial.span_ns
         serial = [run for run, wait_ns in self._serial.items() if wait_ns <= span_ns]
         twins = [(plain, twin) for twin, plain in self._twins.items() if self._serial.get(twin, 0) <= span_ns]
-        if self._masked != (serial, twins, self._unstudied):
-            self._masked = serial, twins, self._unstudied
+        if self._masked != (serial, twins, self._unstudied, self._service_ids):
+            self._masked = serial, twins, self._unstudied, self._service_ids
             self._masks = Masks([[self._ids.marked(run.facts) for run in pair] for pair in twins])
             self._outcomes = [self._outcome(run.facts) for run in serial]
             places = {fact[:2] for outcome in self._outcomes for fact in outcome.facts}
@@ -306,6 +320,31 @@ class Oracle:
         return answer.error not in _UNDECIDED and not any(facts <= outcome.facts for outcome in self._outcomes)
 
     def _judge(self, trial: Trial) -> Verdict | None:
+        """Compare a run with the serial ones. If it has repeated a request, the service's ids may differ."""
+        verdict = self._compare(trial)
+        if not _is_error(verdict) or not (ids := self._learn_service_ids(trial)):
+            return verdict
+        self._service_ids = ids
+        try:
+            without_ids = self._compare(trial)
+        finally:
+            self._service_ids = {}
+            self._update_outcomes(trial)
+        return verdict if _is_error(without_ids) else without_ids
+
+    def _learn_service_ids(self, trial: Trial) -> ServiceIds:
+        endpoints = repeated_endpoints(trial.state, (plain.state for plain in self._plain))
+        if not endpoints:
+            return {}
+        ids: ServiceIds = {}
+        script = replace(self._concurrent, is_serial=True, doubled_endpoints=endpoints)
+        for order, plain in zip(self._orders, self._plain, strict=True):
+            doubled = self._trials.run(self._workload._replace(calls=order), Plan(0), script)
+            found = find_service_ids(self._outcome(plain.facts).facts, self._outcome(doubled.facts).facts)
+            ids |= {position: min(first, ids.get(position, first)) for position, first in found.items()}
+        return ids
+
+    def _compare(self, trial: Trial) -> Verdict | None:
         if isinstance(trial.run.error, Hang):
             return Verdict(HANG, trial, detail=str(trial.run.error))
         if trial.problem:

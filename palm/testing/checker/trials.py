@@ -36,6 +36,7 @@ from palm.testing.checker.generated_ids import Advance, IdSource, advance
 from palm.testing.checker.guard import Guard
 from palm.testing.checker.library_state import LibraryState
 from palm.testing.checker.reach.tracing import Executed, tracing
+from palm.testing.checker.service_ids import endpoint_of
 from palm.testing.checker.state import RESULT, Fact, file_name, file_paths, offset_sequences, read_state, waiting_tasks
 from palm.testing.checker.subject import Subject
 from palm.testing.explorer.exploration import MIN_HANG_CPU_S, RUNS_PER_COLLECTION
@@ -100,6 +101,7 @@ class Script:
         is_patient: Whether to wait long for background work, and before a retry.
         must_retry: Selects the answers after which the caller tries once more.
         advanced: A source of ids that issues huge ones.
+        doubled_endpoints: The HTTP endpoints that get each request twice, and so skip an id.
         is_traced: Whether to record the code that runs, which is slow.
         is_settling: Whether the run settles a suspicion, and so may exceed the CPU time, but not the number of runs.
         max_instructions: The limit for each traced function. With one, the run is an experiment that may be discarded.
@@ -115,6 +117,7 @@ class Script:
     is_patient: bool = False
     must_retry: Callable[[Answer], bool] = lambda answer: False
     advanced: IdSource | None = None
+    doubled_endpoints: frozenset[str] = frozenset()
     is_traced: bool = field(default=False, compare=False)
     is_settling: bool = field(default=False, compare=False)
     max_instructions: float = inf
@@ -182,7 +185,8 @@ class Trial:
 class Trials:
     """Runs workloads of one server until the budget is spent."""
 
-    def __init__(self, subject: Subject, guard: Guard, budget_s: float, max_runs: int) -> None:
+    def __init__(self, subject: Subject, guard: Guard, budget_s: float, max_runs: int, *, spent_s: float = 0) -> None:
+        """`spent_s` is the part of the budget that the preparation has used."""
         self.subject = subject
         self.runs = 0
         self.before_run: Callable[[], object] = lambda: None
@@ -190,7 +194,9 @@ class Trials:
         """For each function, what the runs that called no other function have shown."""
         self._guard = guard
         self._budget_s, self.max_runs = budget_s, max_runs
+        self._preparation_s = spent_s
         self._began_s = cpu_time_s()
+        self._free_run_s = 0.0
         self._run_once = cache(self._run)
         self._enqueuing: set[str | None] = set()
         """The functions whose runs need Django's workers, and None if all runs do."""
@@ -203,11 +209,22 @@ class Trials:
 
     @property
     def spent_s(self) -> float:
-        return cpu_time_s() - self._began_s
+        return self._preparation_s + cpu_time_s() - self._began_s
+
+    @property
+    def run_s(self) -> float:
+        """The average CPU time of a run so far."""
+        if self.runs <= FREE_RUNS:
+            return self._free_run_s
+        return (cpu_time_s() - self._began_s) / (self.runs - FREE_RUNS)
 
     @property
     def spent_share(self) -> float:
         return max(self.spent_s / self._budget_s, self.runs / self.max_runs)
+
+    def end_budget(self) -> None:
+        """Start no further run, not even to settle a suspicion. A signal handler may call this."""
+        self.max_runs = max(1, self.runs)
 
     def run(self, workload: Workload, plan: Plan, script: Script) -> Trial:
         """Make a run, unless it is a serial one that was made before. Raises OutOfBudget if it does not fit."""
@@ -243,6 +260,7 @@ class Trials:
             self._add_evidence(workload, trial)
         self.runs += 1
         if self.runs <= FREE_RUNS:
+            self._free_run_s = cpu_time_s() - self._began_s
             self._began_s = cpu_time_s()
         gc.collect(0 if self.runs % RUNS_PER_COLLECTION else 1)
         return trial
@@ -333,6 +351,8 @@ class _Caller:
         offset_sequences(sim, 1_000_000 * (1 + plan.seed % 1000))
         if script.advanced is not None:
             trial.advances = advance(script.advanced, sim, self._subject.name)
+        for server in sim.services.http.values():
+            server.is_doubled = lambda request: endpoint_of(request) in script.doubled_endpoints
         waiting_before = waiting_tasks(sim) if is_plain else []
         first = len(sim.timeline.executions)
         sim.timeline.injector = self._defer_task if script.defers_tasks else injector
